@@ -156,7 +156,7 @@ injection:
 nodeAgent:
   # Install them. `watchNamespaces` must be empty, and the operator's namespace must admit Pod Security `privileged`.
   enabled: false
-  # Directory of the nodes with the configurations of their network plugins. The first file there must be a `.conflist`.
+  # Directory of the nodes with the configurations of their network plugins.
   networkConfigurations: /etc/cni/net.d
   # Directory of the nodes with the programs of these plugins.
   networkPlugins: /opt/cni/bin

@@ -3,15 +3,19 @@
 //!
 //! The webhook annotates the pod. The container runtime hands the annotation to the network plugin, which lets no container
 //! start before the agent has a member in the pod's network. The member enrols with the agent's token and names its pod.
+//!
+//! Pods that run already are annotated by the operator, and the agent hears of them at [`CHANGES`].
 
 use std::fmt;
+use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
 use crate::member_config::FailureMode;
 
-/// Annotation of a pod whose member runs on the node: [`NodeMember`] as JSON. The webhook sets it.
+/// Annotation of a pod whose member runs on the node: [`NodeMember`] as JSON. The webhook sets it, or the operator for a pod
+/// that runs.
 pub const ANNOTATION: &str = "getvpn.dev/node-member";
 
 /// Label of nodes whose agent is there, with the value [`READY`]: such pods run on no other.
@@ -35,6 +39,41 @@ pub const POD_ADDRESSES: &str = "getvpn-pod-addresses";
 /// First argument of the program in an agent's container that runs the rest as the sidecar of a pod would; the pod's
 /// `metadata.uid` follows.
 pub const INSIDE: &str = "inside";
+
+/// Route of the enrolment endpoint for agents: `POST` [`Running`], answered by [`Changes`] once there are any, or by status 204 after
+/// [`CHANGES_WAIT_SECONDS`].
+pub const CHANGES: &str = "/v1/node";
+
+/// Longest time that an agent waits at [`CHANGES`], in seconds.
+pub const CHANGES_WAIT_SECONDS: u64 = 30;
+
+/// The pods whose members an agent runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Running {
+    /// In any order.
+    pub pods: Vec<PodName>,
+}
+
+/// What an agent is to change. A pod that is in neither list stays as it is: silence never ends the encryption.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Changes {
+    /// Pods that run on its node and lack their member.
+    pub join: Vec<Joining>,
+    /// Pods that go on without one, unencrypted.
+    pub leave: Vec<PodName>,
+}
+
+/// A running pod that is to get a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Joining {
+    /// Which one.
+    pub pod: PodName,
+    /// Its addresses, by which its network is found.
+    pub addresses: Vec<IpAddr>,
+    /// What its [`ANNOTATION`] says.
+    pub member: NodeMember,
+}
 
 /// What a member has to know before it is enrolled.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

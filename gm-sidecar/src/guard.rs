@@ -11,10 +11,11 @@ mod counters;
 mod events;
 mod fragments;
 mod icmp_errors;
+pub(crate) mod raw_sockets;
 mod ruleset;
 mod translation;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::process::{Command, Output, Stdio};
@@ -54,6 +55,9 @@ pub struct Guard {
     pub rekey_groups: Vec<SocketAddr>,
     /// Where certificates and configuration come from; its answers are let in.
     pub operator: Option<SocketAddr>,
+    /// Where others may set our mark, too ([`raw_sockets`]): the ports of the key servers. The mark then frees only ESP and what
+    /// goes to these ports and to the operator.
+    pub confined: Option<BTreeSet<u16>>,
 }
 
 /// Why the rules could not be changed or read.
@@ -123,6 +127,7 @@ impl Guard {
     /// Removes the rules of `member`; does nothing when there are none.
     pub fn remove(member: &str) -> Result<(), GuardError> {
         remove_table(&table(member))?;
+        raw_sockets::remove(member)?;
         translation::remove(member)
     }
 }

@@ -7,6 +7,7 @@
 // `println!` panics when its reader has gone; see `runtime::standard_output`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod cleanup;
 pub mod cli;
 pub mod clone;
 pub mod config;
@@ -31,3 +32,10 @@ pub mod reach;
 pub mod renewal;
 pub mod runner;
 pub mod services;
+
+/// One thread: the control side is never busy, and a single thread keeps its order plain.
+fn executor() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+}

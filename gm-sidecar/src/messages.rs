@@ -156,6 +156,15 @@ runtime::messages! {
         cisco: "",
         kubernetes: "",
     }
+    PACKET_SOCKETS_OPEN {
+        code: "packet_sockets_open",
+        severity: Warning,
+        text: "this kernel cannot filter packet sockets; containers with NET_RAW can send past the firewall rules",
+        advice: "It takes Linux 5.16 or later with `CONFIG_NETFILTER_EGRESS` and `CONFIG_IP_ROUTE_CLASSID`. Or drop the capability, as \
+                 Pod Security `restricted` demands.",
+        cisco: "",
+        kubernetes: "",
+    }
     OTHER_TUNNELS {
         code: "other_tunnels",
         severity: Warning,

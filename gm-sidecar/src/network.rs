@@ -15,6 +15,7 @@ mod kernel;
 mod known_sources;
 mod multicast;
 mod routing_plan;
+mod succession;
 mod sysctl;
 mod transit;
 mod tunnels;
@@ -34,6 +35,7 @@ use routing_plan::{Host, Names, Route, RouteKind, RoutingPlan, Rule};
 pub use error::NetworkError;
 pub use events::NetworkEvents;
 pub use multicast::MulticastMirror;
+pub use succession::Position;
 pub use tunnels::{check_interfaces, other_tunnels};
 
 /// Whether the host forwards packets for others.
@@ -94,6 +96,8 @@ pub struct Network {
     altered: bool,
     /// Whether what an earlier process of this member left behind may still be there.
     inherited: bool,
+    /// Whether the routes of the process before carry packets until ours stand beside them.
+    succeeds: bool,
     /// Devices whose reverse-path check was relaxed, and what it was before.
     relaxed: Vec<(u32, i32)>,
 }
@@ -131,6 +135,7 @@ impl Network {
             exact: false,
             altered: false,
             inherited: true,
+            succeeds: false,
             relaxed: Vec::new(),
         })
     }
@@ -309,6 +314,9 @@ impl Network {
             if !kept.contains(&route.place()) {
                 self.kernel.delete_route(&route, tun_index).await?;
             }
+        }
+        if std::mem::take(&mut self.succeeds) {
+            self.remove_leftovers().await?;
         }
         self.altered = false;
         self.unfinished = false;

@@ -28,10 +28,7 @@ pub(crate) fn in_own_network(work: impl FnOnce() + Send + 'static) {
 
 /// A runtime for what is awaited on this thread.
 pub(crate) fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .expect("a runtime")
+    crate::executor().expect("a runtime")
 }
 
 /// Runs `ip` with these words.

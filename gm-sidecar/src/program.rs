@@ -20,15 +20,13 @@ use crate::cli::{
 };
 use crate::config::{Config, FailureMode};
 use crate::control::{client, table};
-use crate::datapath::remove_diversion;
-use crate::guard::Guard;
 use crate::metrics::LatestReport;
-use crate::network::{Network, NetworkError, other_tunnels};
+use crate::network::{NetworkError, other_tunnels};
 use crate::node::{agent, inside, plugin};
 use crate::pod::{self, PodError, Surroundings, probe};
 use crate::renewal::Renewal;
-use crate::runner::{self, Feed, RunError, RunOptions};
-use crate::{network_policies, privileges, reach, services};
+use crate::runner::{self, Feed, Handover, RunError, RunOptions};
+use crate::{privileges, reach};
 
 /// A message for the user, and the exit code that goes with it.
 struct Failure(u8, String);
@@ -124,6 +122,7 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
     );
     let options = RunOptions {
         remove_guard: arguments.remove_guard,
+        ..RunOptions::default()
     };
     let renewal = Renewal::new(&config);
     runtime()?.block_on(async {
@@ -137,7 +136,7 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
         };
         let result = runner::run(config, guarded, options, Some(feed), trigger, shutdown).await;
         follower.abort();
-        result.map_err(explain)
+        result.map(drop).map_err(explain)
     })
 }
 
@@ -187,7 +186,7 @@ fn in_pod() -> Result<(), Failure> {
         undumpable = hardening.undumpable,
         "firewall rules active, enrolling"
     );
-    runtime()?.block_on(async {
+    let handover = runtime()?.block_on(async {
         let (trigger, shutdown) = Shutdown::on_signals().map_err(Failure::running)?;
         pod::run(surroundings, guarded, trigger, shutdown)
             .await
@@ -195,7 +194,10 @@ fn in_pod() -> Result<(), Failure> {
                 PodError::Run(error) => explain(error),
                 other => Failure::running(other),
             })
-    })
+    })?;
+    // The runtime is gone, and with it the sockets that the successor binds.
+    let handed_over = handover.map_or(Ok(()), Handover::finish);
+    handed_over.map_err(|error| Failure::running(format!("cannot hand over: {error}")))
 }
 
 fn check(path: &Path) -> Result<(), Failure> {
@@ -237,18 +239,11 @@ fn cleanup(path: &Path) -> Result<(), Failure> {
             socket.display()
         )));
     }
-    runtime()?.block_on(async {
-        // An interface that has gone must not keep the rest from being removed.
-        let mut network = Network::open(&config.network, &[], &config.tun_device)
-            .await
-            .map_err(Failure::usage)?;
-        network.remove().await.map_err(Failure::running)?;
-        network.remove_device().await.map_err(Failure::running)
+    let removed = crate::cleanup::remove(&config.name, &config.network, &config.tun_device);
+    runtime()?.block_on(removed).map_err(|error| match error {
+        RunError::Network(NetworkError::Open(_)) => Failure::usage(error),
+        _ => Failure::running(error),
     })?;
-    services::remove(&config.name).map_err(Failure::running)?;
-    network_policies::remove(&config.name).map_err(Failure::running)?;
-    Guard::remove(&config.name).map_err(Failure::running)?;
-    remove_diversion(&config.name).map_err(Failure::running)?;
     match std::fs::remove_file(&socket) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(Failure::running(format!("{}: {error}", socket.display())))
@@ -307,10 +302,6 @@ fn answer(text: std::fmt::Arguments<'_>) -> Result<(), Failure> {
         .map_err(|error| Failure::running(format!("cannot write to standard output: {error}")))
 }
 
-/// One thread: the control side is never busy, and a single thread keeps its order plain.
 fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(Failure::running)
+    crate::executor().map_err(Failure::running)
 }

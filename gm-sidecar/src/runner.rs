@@ -5,6 +5,7 @@
 
 mod drops;
 mod enforcement;
+mod handover;
 mod journal;
 mod looking;
 mod own_address;
@@ -13,6 +14,7 @@ mod reporting;
 mod start;
 
 use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use gikev2::Entropy;
@@ -21,7 +23,7 @@ use gm_core::member::{GroupMember, GroupSettings, Membership};
 use runtime::health::Health;
 use runtime::shutdown::Shutdown;
 use runtime::{clock, entropy};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::clone::Signs;
 use crate::config::Config;
@@ -37,6 +39,7 @@ use enforcement::Enforcement;
 use journal::Journal;
 use looking::{KernelNews, TICK};
 
+pub use handover::{Handover, Inheritance};
 pub(crate) use start::close_with;
 pub use start::{RunError, close, close_despite, run};
 
@@ -50,10 +53,14 @@ const GATHERED: Duration = Duration::from_secs(1);
 /// How long leaving the group may take at the end.
 const LEAVE_LIMIT: Duration = Duration::from_millis(500);
 
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Default)]
 pub struct RunOptions {
     /// Remove the firewall rules at an orderly end.
     pub remove_guard: bool,
+    /// What the process before this one shares, which still carries the packets.
+    pub inheritance: Option<Inheritance>,
+    /// Where the process after this one is found at the end, if that is the reason for it.
+    pub successor: Option<oneshot::Receiver<UnixStream>>,
 }
 
 /// A configuration for a member that runs, with its files read.
@@ -199,12 +206,7 @@ impl Runner {
     /// Carries out everything the state machine wants, until it wants nothing more.
     async fn move_outputs(&mut self) {
         loop {
-            while let Some((index, key_server)) = self.member.poll_connect() {
-                self.connect(index, key_server).await;
-            }
-            while let Some(event) = self.member.poll_event() {
-                self.journal.record(clock::now(), &event);
-            }
+            self.move_events().await;
             if self.member.take_changed() {
                 self.follow_change();
             }
@@ -213,17 +215,31 @@ impl Runner {
                 self.enforce_at = None;
                 self.enforce().await;
             }
-            let mut sent = false;
-            while let Some(transmit) = self.member.poll_transmit() {
-                sent = true;
-                if let Err(error) = self.ike.send(&transmit).await {
-                    tracing::debug!(remote = %transmit.remote, %error, "cannot send a datagram");
-                }
-            }
-            if !sent && self.member.poll_connect().is_none() {
+            if !self.move_datagrams().await {
                 return;
             }
         }
+    }
+
+    async fn move_events(&mut self) {
+        while let Some((index, key_server)) = self.member.poll_connect() {
+            self.connect(index, key_server).await;
+        }
+        while let Some(event) = self.member.poll_event() {
+            self.journal.record(clock::now(), &event);
+        }
+    }
+
+    /// Says whether the state machine may want more.
+    async fn move_datagrams(&mut self) -> bool {
+        let mut sent = false;
+        while let Some(transmit) = self.member.poll_transmit() {
+            sent = true;
+            if let Err(error) = self.ike.send(&transmit).await {
+                tracing::debug!(remote = %transmit.remote, %error, "cannot send a datagram");
+            }
+        }
+        sent || self.member.poll_connect().is_some()
     }
 
     async fn connect(&mut self, index: usize, key_server: SocketAddr) {
@@ -341,7 +357,7 @@ impl Runner {
     }
 
     /// Leaves the groups and takes down everything but the firewall rules.
-    async fn end(mut self, options: RunOptions) -> Result<(), RunError> {
+    async fn end(mut self, remove_guard: bool) -> Result<(), RunError> {
         let now = clock::now();
         let mut leaving = false;
         for membership in self.member.memberships_mut() {
@@ -358,13 +374,13 @@ impl Runner {
                 }
             }
         }
-        if options.remove_guard {
+        if remove_guard {
             self.network.remove().await?;
         } else {
             self.network.leave().await;
         }
         self.data_path.shutdown();
-        if options.remove_guard {
+        if remove_guard {
             services::remove(&self.config.name)?;
             network_policies::remove(&self.config.name)?;
             Guard::remove(&self.config.name)?;

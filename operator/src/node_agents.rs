@@ -1,50 +1,72 @@
-//! Says by a label which nodes have an agent: pods with `placement: Node` run on no others.
+//! Says by a label which nodes have an agent: pods with `placement: Node` run on no others. Nodes have it only while
+//! it is of use: once getvpn is uninstalled, nothing could remove it.
+
+pub(crate) mod running_pods;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crds::node_member::{ANNOTATION, NODE_LABEL, READY, ROLE};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
+use operator_core::injection::leaving;
 use operator_core::labels;
 use serde_json::json;
-use tokio::sync::broadcast::error::RecvError;
-use tokio::time::timeout;
 
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
+use crate::store::{Touch, news};
 
 /// How often it is looked whether somebody else changed a label.
 const PERIOD: Duration = Duration::from_secs(60);
 /// How soon after a failure.
 const SOON: Duration = Duration::from_secs(5);
 
-/// Keeps the labels right, for ever.
-pub(crate) async fn mark_nodes(context: Context) {
+/// Keeps the labels of nodes, and of pods that leave, right for ever.
+pub(crate) async fn keep_labels(context: Context) {
     let mut touched = context.stores.pods.touched();
+    let mut members = context.stores.members.touched();
     loop {
-        let pause = match mark(&context).await {
+        let wanted = is_wanted(&context);
+        let released = running_pods::release(&context).await;
+        let pause = match mark(&context, wanted).await.and(released) {
             Ok(()) => PERIOD,
             Err(error) => {
-                tracing::warn!(%error, "cannot say which nodes have an agent; trying again");
+                tracing::warn!(%error, "cannot label nodes with an agent, or pods that leave; retrying");
                 SOON
             }
         };
-        let of_agents = async {
-            loop {
-                match touched.recv().await {
-                    Ok(touch) if !is_agent(touch.object()) => {}
-                    Err(RecvError::Closed) => std::future::pending().await,
-                    Ok(_) | Err(RecvError::Lagged(_)) => return,
-                }
-            }
-        };
-        let _ = timeout(pause, of_agents).await;
+        let of_pods = news(&mut touched, |touch| match touch {
+            Touch::Seen(pod) => is_agent(pod) || leaving(pod).is_some(),
+            // It may have been the last one that held its node's label.
+            Touch::Gone(pod) => is_agent(pod) || (!wanted && is_served(pod)),
+        });
+        // Many change at once when their group does: only one that speaks against what is known is worth a look at all.
+        let of_members = news(&mut members, |touch| {
+            let is_for = matches!(touch, Touch::Seen(it) if running_pods::is_on_node(it));
+            is_for != wanted && is_wanted(&context) != wanted
+        });
+        tokio::select! {
+            () = of_pods => {}
+            () = of_members => {}
+            () = tokio::time::sleep(pause) => {}
+        }
     }
 }
 
-fn is_agent(pod: &Pod) -> bool {
+/// Whether any GroupMember has its members on nodes.
+fn is_wanted(context: &Context) -> bool {
+    let members = context.stores.members.all();
+    members.iter().any(|it| running_pods::is_on_node(it))
+}
+
+fn is_served(pod: &Pod) -> bool {
+    pod.annotations().contains_key(ANNOTATION)
+}
+
+pub(crate) fn is_agent(pod: &Pod) -> bool {
     labels::role(&pod.metadata) == Some(ROLE)
 }
 
@@ -57,25 +79,33 @@ fn is_ready(pod: &Pod) -> bool {
     ready.any(|it| it.status == "True")
 }
 
-async fn mark(context: &Context) -> Result<(), Error> {
-    let stores = &context.stores;
-    let agents = stores.pods.within(&context.arguments.namespace);
-    let agents = agents.iter().filter(|pod| is_agent(pod));
-    let on = |pod: &Pod| pod.spec.as_ref()?.node_name.clone();
-    let all = stores.pods.all();
-    let served = all
-        .iter()
-        .filter(|pod| pod.annotations().contains_key(ANNOTATION));
-    let needed = served.chain(agents.clone());
-    let needed: BTreeSet<String> = needed.filter_map(|pod| on(pod)).collect();
-    let ready = agents.filter(|pod| is_ready(pod));
-    let ready: BTreeSet<String> = ready.filter_map(|pod| on(pod)).collect();
+fn agents(context: &Context) -> impl Iterator<Item = Arc<Pod>> {
+    let own = context.stores.pods.within(&context.arguments.namespace);
+    own.into_iter().filter(|pod| is_agent(pod))
+}
+
+fn nodes_of(pods: impl Iterator<Item = Arc<Pod>>) -> BTreeSet<String> {
+    pods.filter_map(|pod| pod.spec.as_ref()?.node_name.clone())
+        .collect()
+}
+
+/// Nodes with an agent that is ready, and stays.
+fn ready_nodes(context: &Context) -> BTreeSet<String> {
+    let stays = |pod: &Pod| pod.metadata.deletion_timestamp.is_none();
+    nodes_of(agents(context).filter(|pod| is_ready(pod) && stays(pod)))
+}
+
+async fn mark(context: &Context, wanted: bool) -> Result<(), Error> {
+    let served = context.stores.pods.all().into_iter();
+    let served = served.filter(|pod| is_served(pod));
+    let needed = nodes_of(served.chain(agents(context).filter(|_| wanted)));
+    let ready = ready_nodes(context);
     let nodes: Api<Node> = Api::all(context.client.clone());
-    for node in stores.nodes.all() {
+    for node in context.stores.nodes.all() {
         let name = node.name_any();
         let is_marked = node.labels().get(NODE_LABEL).map(String::as_str) == Some(READY);
         let value = match is_marked {
-            false if ready.contains(&name) => json!(READY),
+            false if wanted && ready.contains(&name) => json!(READY),
             // Its pods stay where they are: a kubelet that starts again would refuse those that ask for the label.
             true if !needed.contains(&name) => json!(null),
             _ => continue,

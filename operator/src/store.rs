@@ -32,6 +32,21 @@ impl<K> Touch<K> {
     }
 }
 
+/// Waits until something has happened that `matters`, or may have.
+pub(crate) async fn news<K: Clone>(
+    touched: &mut broadcast::Receiver<Touch<K>>,
+    matters: impl Fn(&Touch<K>) -> bool,
+) {
+    loop {
+        match touched.recv().await {
+            Ok(touch) if !matters(&touch) => {}
+            Ok(_) | Err(broadcast::error::RecvError::Lagged(_)) => return,
+            // The process ends.
+            Err(broadcast::error::RecvError::Closed) => std::future::pending().await,
+        }
+    }
+}
+
 /// How often objects changed, by namespace, and how often whole scopes were listed again. What only their status says does not
 /// count.
 #[derive(Default)]

@@ -58,6 +58,11 @@ impl Unmarked {
         answer.get_or_try_init(ask).await.cloned()
     }
 
+    /// The next question for a namespace goes to the API server: its pods have changed.
+    pub fn forget(&self, namespace: &str) {
+        self.answers(|all| all.remove(namespace));
+    }
+
     fn answers<T>(&self, act: impl FnOnce(&mut HashMap<String, Answer>) -> T) -> T {
         act(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }

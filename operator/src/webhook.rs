@@ -58,7 +58,7 @@ pub fn router(context: Context, identity: watch::Receiver<Arc<OperatorIdentity>>
 }
 
 /// What is put into all pods.
-fn template(arguments: &Arguments, identity: OperatorIdentity) -> Template {
+pub(crate) fn template(arguments: &Arguments, identity: OperatorIdentity) -> Template {
     Template {
         image: arguments.sidecar_image.clone(),
         image_pull_policy: arguments.image_pull_policy.clone(),

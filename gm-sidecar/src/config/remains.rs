@@ -68,6 +68,7 @@ impl Remains {
             ],
             rekey_groups: Vec::new(),
             operator: None,
+            confined: None,
         };
         Some(Self {
             guard,

@@ -45,13 +45,16 @@ pub fn reregister(socket: &Path, fresh: bool) -> Result<(), ClientError> {
 
 /// Who listens on `socket`, in words; `None` when nobody does.
 pub fn listener(socket: &Path) -> Option<String> {
-    let stream = UnixStream::connect(socket).ok()?;
-    // A process of another container has no number here.
-    let process = getsockopt(&stream, PeerCredentials).map_or(0, |peer| peer.pid());
-    Some(match process {
+    Some(match listening_process(socket)? {
         0 => "a process".to_owned(),
         number => format!("process {number}"),
     })
+}
+
+/// The same as a number, which is 0 for a process of another container.
+pub(crate) fn listening_process(socket: &Path) -> Option<i32> {
+    let stream = UnixStream::connect(socket).ok()?;
+    Some(getsockopt(&stream, PeerCredentials).map_or(0, |peer| peer.pid()))
 }
 
 fn ask(socket: &Path, request: &str, body: &str) -> Result<String, ClientError> {

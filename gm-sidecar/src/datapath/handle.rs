@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 
 use super::aead::Provider;
 use super::diversion::Diversion;
+use super::files::Files;
 use super::path_reports::PathReports;
 use super::receiving::Receiver;
 use super::sending::Sender;
@@ -40,7 +41,7 @@ pub struct Handle {
     registry: Mutex<Registry>,
     generation: AtomicU64,
     threads: Vec<JoinHandle<()>>,
-    sockets: Vec<Arc<Sockets>>,
+    files: Files,
     queues: Queues,
     sender_id_bits: AtomicU8,
     tun_name: String,
@@ -120,17 +121,15 @@ pub struct SenderStatistics {
 }
 
 impl Handle {
-    pub(super) fn start(config: Config) -> Result<Self, StartError> {
-        let tun_error = |source| StartError::Tun {
+    pub(super) fn start(config: Config, files: Files) -> Result<Self, StartError> {
+        let tun_index = nix::net::if_::if_nametoindex(config.tun_name.as_str());
+        let tun_index = tun_index.map_err(|error| StartError::Tun {
             name: config.tun_name.clone(),
-            source,
-        };
-        let (tuns, accepts) = sys::open_tun(&config.tun_name, config.queues).map_err(tun_error)?;
-        let tun_index = nix::net::if_::if_nametoindex(config.tun_name.as_str())
-            .map_err(|error| tun_error(error.into()))?;
-        let sockets: Vec<Arc<Sockets>> = (0..config.queues.count())
-            .map(|_| Sockets::open(&config).map(Arc::new))
-            .collect::<Result<_, _>>()?;
+            source: error.into(),
+        })?;
+        let (tuns, sockets) = (files.devices.clone(), files.sockets.clone());
+        let accepts = tuns.first().map(|tun| sys::offload(tun));
+        let accepts = accepts.unwrap_or_default();
         let provider = Provider::choose();
         tracing::info!(
             library = provider.backend().name(),
@@ -149,7 +148,7 @@ impl Handle {
             registry: Mutex::new(Registry::default()),
             generation: AtomicU64::new(0),
             threads: Vec::new(),
-            sockets: sockets.clone(),
+            files,
             queues: config.queues,
             sender_id_bits: AtomicU8::new(SENDER_ID_BITS),
             tun_name: config.tun_name.clone(),
@@ -160,20 +159,6 @@ impl Handle {
             ike: Mutex::new(Some(ike_receiver)),
             diversion: None,
         };
-        if let Some(socket) = handle.any_socket() {
-            sys::set_queue_length(socket, &config.tun_name, QUEUE).map_err(tun_error)?;
-            if let Err(error) = link_local::prevent(tun_index) {
-                tracing::debug!(%error, "the device keeps an IPv6 link-local address");
-            }
-            sys::bring_up(socket, &config.tun_name).map_err(tun_error)?;
-        }
-        handle
-            .steer(SENDER_ID_BITS)
-            .map_err(|source| StartError::Socket {
-                what: "UDP port 4500",
-                source,
-            })?;
-        handle.follow_mtu();
         if config.forwards {
             match PathReports::open(shared.clone()) {
                 Ok(reports) => {
@@ -188,7 +173,6 @@ impl Handle {
         let diversion = Diversion::new(&config.member, interfaces, config.mark, sockets.clone());
         let diversion = Arc::clone(handle.diversion.insert(Arc::new(diversion)));
         for (queue, (tun, sockets)) in tuns.into_iter().zip(sockets).enumerate() {
-            let tun = Arc::new(tun);
             let receiver = Receiver {
                 shared: Arc::clone(&shared),
                 queue,
@@ -221,6 +205,38 @@ impl Handle {
                 .push(receiving.map_err(thread_error("receiving"))?);
         }
         Ok(handle)
+    }
+
+    /// Sets up a device and sockets that are new.
+    pub(super) fn prepare_device(&self) -> Result<(), StartError> {
+        let tun_error = |source| StartError::Tun {
+            name: self.tun_name.clone(),
+            source,
+        };
+        if let Some(socket) = self.any_socket() {
+            sys::set_queue_length(socket, &self.tun_name, QUEUE).map_err(tun_error)?;
+            if let Err(error) = link_local::prevent(self.tun_index) {
+                tracing::debug!(%error, "the device keeps an IPv6 link-local address");
+            }
+            sys::bring_up(socket, &self.tun_name).map_err(tun_error)?;
+        }
+        self.steer(SENDER_ID_BITS)
+            .map_err(|source| StartError::Socket {
+                what: "UDP port 4500",
+                source,
+            })?;
+        self.follow_mtu();
+        Ok(())
+    }
+
+    /// Lets the threads read packets.
+    pub fn begin(&self) {
+        self.shared.begin();
+    }
+
+    /// The device and the sockets.
+    pub fn files(&self) -> &Files {
+        &self.files
     }
 
     /// Puts `data_plane` in force, whole. The TUN's MTU follows what its SAs need.
@@ -262,13 +278,13 @@ impl Handle {
         if self.queues == Queues::ONE {
             return Ok(());
         }
-        let mut all = self.sockets.iter().enumerate();
+        let mut all = self.files.sockets.iter().enumerate();
         all.try_for_each(|(queue, sockets)| sockets.steer(queue, self.queues, sender_id_bits))
     }
 
     /// A socket for requests about devices.
     fn any_socket(&self) -> Option<RawFd> {
-        let source = self.sockets.first()?.receivers().next()?;
+        let source = self.files.sockets.first()?.receivers().next()?;
         Some(source.socket.as_raw_fd())
     }
 
@@ -360,12 +376,13 @@ impl Handle {
     /// Sends IKE messages from the ESP port, which belongs to the packet path.
     pub fn ike_sender(&self) -> IkeSender {
         // There is at least one queue.
-        IkeSender(Arc::clone(&self.sockets[0]))
+        IkeSender(Arc::clone(&self.files.sockets[0]))
     }
 
     /// Whether ESP in this form can be sent and received: raw ESP needs the capability CAP_NET_RAW.
     pub fn carries(&self, encapsulation: Encapsulation) -> bool {
-        self.sockets
+        self.files
+            .sockets
             .iter()
             .all(|sockets| sockets.carries(encapsulation))
     }

@@ -9,6 +9,7 @@ mod busy_poll;
 mod config;
 mod delivery;
 mod diversion;
+mod files;
 mod handle;
 mod link_local;
 mod path_reports;
@@ -24,6 +25,7 @@ mod wire;
 pub use aead::Provider;
 pub use config::{Config, StartError};
 pub(crate) use diversion::remove as remove_diversion;
+pub use files::Files;
 pub use handle::{
     CountersSnapshot, Handle, IkeDatagram, IkeSender, InstallError, SaStatistics, SenderStatistics,
     UnknownSpi,
@@ -37,5 +39,15 @@ pub use gm_core::DataPlane;
 /// packet threads there.
 /// Fails when the device or a socket cannot be had; nothing is left behind then.
 pub fn start(config: Config) -> Result<Handle, StartError> {
-    Handle::start(config)
+    let files = Files::open(&config)?;
+    let handle = Handle::start(config, files)?;
+    handle.prepare_device()?;
+    handle.begin();
+    Ok(handle)
+}
+
+/// Stands by with the device and the sockets of a packet path that still runs: it changes nothing of them, and reads no packet before
+/// [`Handle::begin`].
+pub fn stand_by(config: Config, files: Files) -> Result<Handle, StartError> {
+    Handle::start(config, files)
 }

@@ -54,6 +54,7 @@ impl Sender {
                 PollFlags::POLLIN,
             ),
         ];
+        self.shared.wait_for_beginning();
         while !self.shared.stopping() {
             let longest = if backlog.is_large() {
                 PollTimeout::from(REST)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
 use gm_core::drop_reason::DropCounters;
@@ -76,6 +76,7 @@ pub(super) struct Shared {
     pub(super) drops: Arc<DropCounters>,
     pub(super) windows: Arc<ReplayWindows>,
     queues: Vec<Queue>,
+    begun: OnceLock<()>,
     stop: AtomicBool,
 }
 
@@ -127,6 +128,7 @@ impl Shared {
             queues: (0..queues.count())
                 .map(|_| Queue::new())
                 .collect::<nix::Result<_>>()?,
+            begun: OnceLock::new(),
             stop: AtomicBool::new(false),
         })
     }
@@ -192,8 +194,18 @@ impl Shared {
         all
     }
 
+    pub(super) fn begin(&self) {
+        self.begun.get_or_init(|| ());
+    }
+
+    /// Returns when packets may be read, or the packet path stops.
+    pub(super) fn wait_for_beginning(&self) {
+        self.begun.wait();
+    }
+
     pub(super) fn stop(&self) {
         self.stop.store(true, Ordering::Release);
+        self.begin();
         for wake in self.queues.iter().flat_map(|queue| &queue.wake) {
             // Only a full counter refuses, and then the thread is awake anyway.
             let _ = wake.write(1);

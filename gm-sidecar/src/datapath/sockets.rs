@@ -46,15 +46,61 @@ fn index(family: Family) -> usize {
     }
 }
 
+/// What a socket is for. Processes of different versions tell each other these numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    UdpV4 = 2,
+    UdpV6 = 3,
+    RawV4 = 4,
+    RawV6 = 5,
+    Diverted = 6,
+}
+
+impl Purpose {
+    pub(super) const ALL: [Self; 5] = [
+        Self::UdpV4,
+        Self::UdpV6,
+        Self::RawV4,
+        Self::RawV6,
+        Self::Diverted,
+    ];
+}
+
 impl Sockets {
-    /// Opens what the configuration asks for, for one of its queues. A machine without IPv6 has no IPv6 sockets.
-    pub(super) fn open(config: &Config) -> Result<Self, StartError> {
-        let mut sockets = Self {
+    pub(super) fn none(mark: u32) -> Self {
+        Self {
             udp: [Vec::new(), Vec::new()],
             raw: [None, None],
             diverted: None,
-            mark: config.mark,
-        };
+            mark,
+        }
+    }
+
+    /// Those for a purpose, in the order in which [`Self::adopt`] wants them.
+    pub(super) fn of(&self, purpose: Purpose) -> &[Socket] {
+        match purpose {
+            Purpose::UdpV4 => &self.udp[index(Family::V4)],
+            Purpose::UdpV6 => &self.udp[index(Family::V6)],
+            Purpose::RawV4 => self.raw[index(Family::V4)].as_slice(),
+            Purpose::RawV6 => self.raw[index(Family::V6)].as_slice(),
+            Purpose::Diverted => self.diverted.as_slice(),
+        }
+    }
+
+    /// Takes a socket that another process opened.
+    pub(super) fn adopt(&mut self, purpose: Purpose, socket: Socket) {
+        match purpose {
+            Purpose::UdpV4 => self.udp[index(Family::V4)].push(socket),
+            Purpose::UdpV6 => self.udp[index(Family::V6)].push(socket),
+            Purpose::RawV4 => self.raw[index(Family::V4)] = Some(socket),
+            Purpose::RawV6 => self.raw[index(Family::V6)] = Some(socket),
+            Purpose::Diverted => self.diverted = Some(socket),
+        }
+    }
+
+    /// Opens what the configuration asks for, for one of its queues. A machine without IPv6 has no IPv6 sockets.
+    pub(super) fn open(config: &Config) -> Result<Self, StartError> {
+        let mut sockets = Self::none(config.mark);
         for family in [Family::V4, Family::V6] {
             let optional = family == Family::V6;
             if config.udp {

@@ -124,13 +124,11 @@ impl Guard {
                 format!("!= {}", names(&all))
             }
         };
-        let mut rules = vec![
-            hook("postrouting"),
-            format!("oifname {judged} accept"),
-            format!("meta mark {:#x} accept", self.mark),
-            format!("icmpv6 type {{ {LINK_CONTROL} }} accept"),
-            "meta l4proto igmp accept".to_owned(),
-        ];
+        let mut rules = vec![hook("postrouting"), format!("oifname {judged} accept")];
+        let own = self.own_packets().into_iter();
+        rules.extend(own.map(|fits| format!("meta mark {:#x} {fits}accept", self.mark)));
+        rules.push(format!("icmpv6 type {{ {LINK_CONTROL} }} accept"));
+        rules.push("meta l4proto igmp accept".to_owned());
         if plan.closed {
             // The groups that have keys already.
             let encrypted = plan.outbound().filter(|(protect, _)| *protect);
@@ -141,6 +139,21 @@ impl Guard {
         }
         rules.push("jump outbound_policy".to_owned());
         rules
+    }
+
+    /// What our packets are like beside their mark, each with a space behind it.
+    fn own_packets(&self) -> Vec<String> {
+        let Some(key_server_ports) = &self.confined else {
+            return vec![String::new()];
+        };
+        let ports = [4500].iter().chain(key_server_ports);
+        let mut own: Vec<String> = ports.map(|port| format!("udp dport {port} ")).collect();
+        own.push("meta l4proto esp ".to_owned());
+        own.extend(self.operator.map(|operator| {
+            let address = address_match("daddr", operator.ip());
+            format!("{address} tcp dport {} ", operator.port())
+        }));
+        own
     }
 
     fn input(&self, others: &str) -> Vec<String> {

@@ -7,7 +7,7 @@ use gm_core::spd::{AddressRange, Selector};
 
 use crate::own_network::{in_own_network, ip, is_root};
 
-fn guard() -> Guard {
+pub(super) fn guard() -> Guard {
     Guard {
         member: "m-1".to_owned(),
         interfaces: vec!["eth0".to_owned(), "eth1".to_owned()],
@@ -16,6 +16,7 @@ fn guard() -> Guard {
         ike_ports: vec![848],
         rekey_groups: vec!["239.1.2.3:848".parse().expect("address")],
         operator: Some("10.96.0.9:9443".parse().expect("address")),
+        confined: None,
     }
 }
 

@@ -1,7 +1,10 @@
-//! The plugin's place on the node: its program beside the other network plugins, and its entry at the end of the list that pods
-//! get their network by.
+//! The plugin's place on the node: its program beside the other network plugins, and a configuration that comes before theirs.
+//!
+//! That is a copy of the one that would count, with our plugin at its end. Many a network plugin writes its own file again when the
+//! node starts, before the agent runs: an entry in there would be gone just when pods start.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -11,6 +14,8 @@ use super::plugin::{ANNOTATIONS, NAME};
 
 /// Endings of the files that container runtimes read; the first file by name counts.
 const ENDINGS: [&str; 3] = ["conflist", "conf", "json"];
+/// Our file.
+const OWN: &str = "00-getvpn.conflist";
 
 /// Where a node's network plugins are.
 #[derive(Clone, Debug)]
@@ -22,7 +27,7 @@ pub(super) struct Chain {
 }
 
 impl Chain {
-    /// Puts program and entry in their place, unless they are there.
+    /// Puts program and configuration in their place, unless they are there. After a failure an earlier configuration stays.
     pub(super) fn install(&self) -> Result<(), String> {
         // First: a list that names a program that is not there lets no pod start.
         let program =
@@ -31,74 +36,85 @@ impl Chain {
         if fs::read(&place).ok().as_ref() != Some(&program) {
             replace(&place, &program, 0o755)?;
         }
-        self.change(|plugins| {
-            let own = json!({ "type": NAME, "capabilities": { ANNOTATIONS: true } });
-            if plugins.last() != Some(&own) {
-                plugins.retain(|plugin| !is_own(plugin));
-                plugins.push(own);
-            }
-        })
+        let original = self.original()?;
+        let text = fs::read(&original).map_err(|error| fault(&original, &error))?;
+        let entry = json!({
+            "type": NAME,
+            "capabilities": { ANNOTATIONS: true },
+            "copyOf": runtime::tls::fingerprint(&text),
+        });
+        let own = self.configurations.join(OWN);
+        let present = fs::read(&own).ok().and_then(|it| plugins(&it).ok());
+        // With whatever others have added to it since, as those of service meshes do.
+        if present.is_some_and(|(_, plugins)| plugins.contains(&entry)) {
+            return Ok(());
+        }
+        let (mut list, mut plugins) = plugins(&text).map_err(|error| fault(&original, &error))?;
+        let is_multus = |it: &Value| {
+            it["type"]
+                .as_str()
+                .is_some_and(|it| it.starts_with("multus"))
+        };
+        if plugins.iter().any(is_multus) {
+            let cause = "Multus would take our copy for the network it calls; use sidecars";
+            return Err(fault(&original, &cause));
+        }
+        plugins.push(entry);
+        list["plugins"] = plugins.into();
+        replace(&own, format!("{list:#}\n").as_bytes(), 0o600)
     }
 
     /// Takes both away.
     pub(super) fn remove(&self) -> Result<(), String> {
-        self.change(|plugins| plugins.retain(|plugin| !is_own(plugin)))?;
-        let place = self.programs.join(NAME);
-        fs::remove_file(&place).map_err(|error| fault(&place, &error))
+        let own = [self.configurations.join(OWN), self.programs.join(NAME)];
+        own.iter().try_for_each(|path| match fs::remove_file(path) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(fault(path, &error)),
+            _ => Ok(()),
+        })
     }
 
-    /// Changes the list of plugins.
-    fn change(&self, change: impl FnOnce(&mut Vec<Value>)) -> Result<(), String> {
-        let path = self.list()?;
-        let text = fs::read_to_string(&path).map_err(|error| fault(&path, &error))?;
-        let before: Value = serde_json::from_str(&text).map_err(|error| fault(&path, &error))?;
-        let mut after = before.clone();
-        let plugins = after.get_mut("plugins").and_then(Value::as_array_mut);
-        change(plugins.ok_or_else(|| format!("{}: there are no `plugins`", path.display()))?);
-        if after == before {
-            return Ok(());
-        }
-        let mode = fs::metadata(&path).map_or(0o600, |it| it.permissions().mode() & 0o777);
-        replace(&path, format!("{after:#}\n").as_bytes(), mode)
-    }
-
-    /// The file that counts.
-    fn list(&self) -> Result<PathBuf, String> {
+    /// The file that would count without ours.
+    fn original(&self) -> Result<PathBuf, String> {
         let directory = &self.configurations;
+        let own = directory.join(OWN);
         let entries = fs::read_dir(directory).map_err(|error| fault(directory, &error))?;
         let counts = |path: &PathBuf| {
             let ending = path.extension().and_then(|it| it.to_str());
-            ending.is_some_and(|ending| ENDINGS.contains(&ending))
+            *path != own && ending.is_some_and(|ending| ENDINGS.contains(&ending))
         };
         let paths = entries.flatten().map(|entry| entry.path());
-        let first = paths.filter(counts).min().ok_or_else(|| {
-            format!(
-                "{}: no network plugin is configured yet",
-                directory.display()
-            )
-        })?;
-        if first.extension().is_some_and(|ending| ending == "conflist") {
-            Ok(first)
-        } else {
-            Err(format!(
-                "{}: is for one plugin alone; a list (`.conflist`) is needed",
-                first.display()
-            ))
+        match paths.filter(counts).min() {
+            Some(first) if first > own => Ok(first),
+            Some(first) => Err(fault(
+                &first,
+                &format!("comes before {OWN}; give it a later name"),
+            )),
+            None => Err(fault(directory, &"no network plugin is configured yet")),
         }
     }
 }
 
-fn is_own(plugin: &Value) -> bool {
-    plugin["type"] == NAME
+/// A configuration as a list without its plugins, and these; also one that is for a single plugin.
+fn plugins(text: &[u8]) -> Result<(Value, Vec<Value>), String> {
+    let mut list: Value = serde_json::from_slice(text).map_err(|error| error.to_string())?;
+    if list["type"].is_string() {
+        let head = json!({ "cniVersion": list["cniVersion"], "name": list["name"] });
+        return Ok((head, vec![list]));
+    }
+    match list.get_mut("plugins").map(Value::take) {
+        Some(Value::Array(plugins)) => Ok((list, plugins)),
+        _ => Err("there is neither a `type` nor `plugins`".to_owned()),
+    }
 }
 
-/// Readers see the old file or the new one, never a part.
+/// Readers see the old file or the new one, never a part, also after a loss of power.
 fn replace(path: &Path, octets: &[u8], mode: u32) -> Result<(), String> {
     // No runtime reads a file with this ending.
     let mut new = path.as_os_str().to_owned();
     new.push(".new");
     let written = fs::write(&new, octets)
         .and_then(|()| fs::set_permissions(&new, fs::Permissions::from_mode(mode)))
+        .and_then(|()| fs::File::open(&new)?.sync_all())
         .and_then(|()| fs::rename(&new, path));
     written.map_err(|error| fault(path, &error))
 }
@@ -111,46 +127,100 @@ fn fault(path: &Path, error: &impl ToString) -> String {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_plugin_comes_last_in_the_list_that_counts_and_leaves_it_as_it_was() {
-        let place = tempfile::tempdir().expect("a directory");
-        let chain = Chain {
-            configurations: place.path().join("net.d"),
-            programs: place.path().join("bin"),
-        };
-        for directory in [&chain.configurations, &chain.programs] {
-            fs::create_dir(directory).expect("made");
+    struct Node {
+        _place: tempfile::TempDir,
+        chain: Chain,
+    }
+
+    impl Node {
+        fn new() -> Self {
+            let place = tempfile::tempdir().expect("a directory");
+            let chain = Chain {
+                configurations: place.path().join("net.d"),
+                programs: place.path().join("bin"),
+            };
+            for directory in [&chain.configurations, &chain.programs] {
+                fs::create_dir(directory).expect("made");
+            }
+            Self {
+                _place: place,
+                chain,
+            }
         }
-        let refused = chain.install().expect_err("no plugin yet");
-        assert!(refused.contains("no network plugin"), "{refused}");
-        let file = |name: &str| chain.configurations.join(name);
-        let read = |name: &str| -> Value {
-            let text = fs::read_to_string(file(name)).expect("there");
-            serde_json::from_str(&text).expect("JSON")
-        };
+
+        fn write(&self, name: &str, content: &Value) {
+            let path = self.chain.configurations.join(name);
+            fs::write(path, content.to_string()).expect("written");
+        }
+
+        fn read(&self, name: &str) -> Value {
+            let text = fs::read(self.chain.configurations.join(name)).expect("there");
+            serde_json::from_slice(&text).expect("JSON")
+        }
+
+        /// The plugins that a pod gets.
+        fn types(&self) -> String {
+            let own = self.read(OWN);
+            let plugins = own["plugins"].as_array().expect("a list").iter();
+            let types: Vec<&str> = plugins.filter_map(|it| it["type"].as_str()).collect();
+            types.join(" ")
+        }
+    }
+
+    #[test]
+    fn the_copy_follows_the_configuration_that_would_count_and_leaves_that_alone() {
+        let node = Node::new();
         let list =
             json!({ "name": "pods", "plugins": [{ "type": "bridge" }, { "type": "portmap" }] });
-        for name in ["10-pods.conflist", "90-other.conflist", "00-readme.txt"] {
-            fs::write(file(name), list.to_string()).expect("written");
+        for name in ["10-pods.conflist", "90-other.conflist", "00-a.txt"] {
+            node.write(name, &list);
         }
-        for _ in 0..2 {
-            chain.install().expect("installed");
-            let plugins = read("10-pods.conflist")["plugins"].clone();
-            assert_eq!(plugins.as_array().map(Vec::len), Some(3));
-            assert_eq!(plugins[2]["type"], "getvpn");
-            assert_eq!(plugins[2]["capabilities"][ANNOTATIONS], true);
-        }
-        assert_eq!(read("90-other.conflist"), list);
-        let program = fs::metadata(chain.programs.join("getvpn")).expect("there");
+        node.chain.install().expect("installed");
+        assert_eq!(node.types(), "bridge portmap getvpn");
+        let mut own = node.read(OWN);
+        assert_eq!(own["name"], "pods");
+        assert_eq!(own["plugins"][2]["capabilities"][ANNOTATIONS], true);
+        let program = fs::metadata(node.chain.programs.join("getvpn")).expect("there");
         assert_eq!(program.permissions().mode() & 0o777, 0o755);
 
-        chain.remove().expect("removed");
-        assert_eq!(read("10-pods.conflist"), list);
-        let left = fs::read_dir(&chain.programs).expect("there").count();
-        assert_eq!(left, 0);
+        let plugins = own["plugins"].as_array_mut().expect("a list");
+        plugins.push(json!({ "type": "mesh" }));
+        node.write(OWN, &own);
+        node.chain.install().expect("installed");
+        assert_eq!(node.types(), "bridge portmap getvpn mesh");
 
-        fs::write(file("05-alone.conf"), "{}").expect("written");
-        let refused = chain.install().expect_err("not a list");
-        assert!(refused.contains("05-alone.conf"), "{refused}");
+        let alone = json!({ "cniVersion": "0.4.0", "name": "new", "type": "ptp" });
+        node.write("05-alone.conf", &alone);
+        node.chain.install().expect("installed");
+        assert_eq!(node.types(), "ptp getvpn");
+        assert_eq!(node.read(OWN)["cniVersion"], "0.4.0");
+
+        node.chain.remove().expect("removed");
+        assert_eq!(node.read("10-pods.conflist"), list);
+        let left = |directory| fs::read_dir(directory).expect("there").count();
+        assert_eq!(left(&node.chain.programs), 0);
+        assert_eq!(left(&node.chain.configurations), 4);
+    }
+
+    #[test]
+    fn what_cannot_be_followed_is_named_and_the_copy_stays() {
+        let node = Node::new();
+        let refused = node.chain.install().expect_err("no plugin yet");
+        assert!(refused.contains("no network plugin"), "{refused}");
+        node.write("10-pods.conf", &json!({ "type": "bridge" }));
+        node.chain.install().expect("installed");
+        for (name, content, cause) in [
+            ("05-empty.conflist", json!([]), "neither"),
+            ("00-multus.conf", json!({ "type": "multus-shim" }), "Multus"),
+            ("00-a.conf", json!({ "type": "ptp" }), "a later name"),
+        ] {
+            node.write(name, &content);
+            let refused = node.chain.install().expect_err("refused");
+            assert!(
+                refused.contains(name) && refused.contains(cause),
+                "{refused}"
+            );
+            assert_eq!(node.types(), "bridge getvpn");
+        }
     }
 }

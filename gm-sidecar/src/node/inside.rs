@@ -1,12 +1,13 @@
 //! Runs the program as the sidecar of a pod would, in the pod's network: what `kubectl getvpn` asks a sidecar, it asks so.
 
-use std::fs;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use crds::pod as place;
 
-use super::{Sandbox, control_socket, enter, members};
+use super::members::Members;
+use super::networks::enter;
+use super::{Sandbox, control_socket};
 
 /// Becomes the program with these arguments, for the pod with this `metadata.uid`. Where a sidecar's control socket is named, that of
 /// its member is meant.
@@ -27,12 +28,6 @@ pub fn run(uid: &str, arguments: &[String]) -> Result<(), String> {
 
 /// The pod's network; the newest, if its node made another one.
 fn find(uid: &str) -> Option<Sandbox> {
-    let entries = fs::read_dir(members()).ok()?.flatten();
-    let found = entries.filter_map(|entry| {
-        let sandbox = super::member::recorded(&entry.path())?;
-        let made = entry.metadata().ok()?.modified().ok()?;
-        (sandbox.pod.uid == uid).then_some((made, sandbox))
-    });
-    let newest = found.max_by_key(|(made, _)| *made);
-    newest.map(|(_, sandbox)| sandbox)
+    let found = Members::recorded().filter(|it| it.pod.uid == uid);
+    found.max_by_key(|it| it.network.metadata().and_then(|it| it.modified()).ok())
 }

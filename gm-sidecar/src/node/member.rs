@@ -3,9 +3,9 @@
 use std::fs::{self, DirBuilder};
 use std::io::{BufRead, BufReader, PipeReader, Write};
 use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -15,14 +15,16 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use super::{Answer, Sandbox, control_socket, enter, members};
+use super::networks::enter;
+use super::{Answer, Sandbox, control_socket, lock, member_directories};
+use crate::control::client;
 use crate::pod::probe::{Probe, ask};
 use crate::privileges;
 
 /// File with what the member is made of.
 const RECORD: &str = "sandbox.json";
 /// How long a pod may wait for keys before it is told why there are none.
-const KEYS: Duration = Duration::from_secs(60);
+pub(super) const KEYS: Duration = Duration::from_secs(60);
 /// How often it is looked whether there are keys.
 const LOOK: Duration = Duration::from_millis(20);
 /// Pause before an ended member is started again.
@@ -32,9 +34,15 @@ const GOODBYE: Duration = Duration::from_secs(3);
 
 /// A member under way.
 pub(super) struct Member {
-    sandbox: Sandbox,
-    state: Arc<(Mutex<State>, Condvar)>,
+    progress: Progress,
     thread: JoinHandle<()>,
+}
+
+/// How far a member is.
+#[derive(Clone)]
+pub(super) struct Progress {
+    id: String,
+    state: Arc<(Mutex<State>, Condvar)>,
 }
 
 #[derive(Default)]
@@ -56,58 +64,43 @@ pub(super) fn recorded(directory: &Path) -> Option<Sandbox> {
 impl Member {
     /// Starts the member of a pod, and remembers it.
     pub(super) fn start(sandbox: Sandbox) -> Result<Self, String> {
-        let directory = members().join(&sandbox.id);
-        let made = DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&directory);
-        let record = serde_json::to_vec(&sandbox).map_err(|error| error.to_string())?;
-        made.and_then(|()| fs::write(directory.join(RECORD), record))
-            .map_err(|error| format!("{}: {error}", directory.display()))?;
-        let state = Arc::new((Mutex::default(), Condvar::new()));
-        let (own, shared) = (sandbox.clone(), Arc::clone(&state));
-        let thread = std::thread::spawn(move || watch_over(&own, &directory, &shared));
-        Ok(Self {
-            sandbox,
-            state,
-            thread,
-        })
+        let directory = member_directories().join(&sandbox.id);
+        if recorded(&directory).as_ref() != Some(&sandbox) {
+            let made = DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&directory);
+            let record = serde_json::to_vec(&sandbox).map_err(|error| error.to_string())?;
+            made.and_then(|()| fs::write(directory.join(RECORD), record))
+                .map_err(|error| format!("{}: {error}", directory.display()))?;
+        }
+        let progress = Progress {
+            id: sandbox.id.clone(),
+            state: Arc::default(),
+        };
+        let state = Arc::clone(&progress.state);
+        let thread = std::thread::spawn(move || watch_over(&sandbox, &directory, &state));
+        Ok(Self { progress, thread })
     }
 
-    /// Waits until it holds keys.
-    /// Errors: What it waits for, when that takes too long.
-    pub(super) fn waits_for_keys(&self) -> impl FnOnce() -> Answer + use<> {
-        let (state, id) = (Arc::clone(&self.state), self.sandbox.id.clone());
-        move || {
-            let deadline = Instant::now() + KEYS;
-            loop {
-                let missing = match check(&id) {
-                    Ok(()) => return Ok(()),
-                    Err(missing) => missing,
-                };
-                let state = lock(&state.0);
-                if let Some(fault) = &state.fault {
-                    return Err(fault.clone());
-                }
-                if state.ends || Instant::now() > deadline {
-                    let problem = state.problem.as_ref().unwrap_or(&missing);
-                    return Err(format!("the pod's member has no keys: {problem}"));
-                }
-                drop(state);
-                std::thread::sleep(LOOK);
-            }
-        }
+    pub(super) fn progress(&self) -> Progress {
+        self.progress.clone()
+    }
+
+    /// Lets the process run, and starts no other.
+    pub(super) fn retire(&self) {
+        let (state, changed) = &*self.progress.state;
+        lock(state).ends = true;
+        changed.notify_all();
     }
 
     /// Ends the process. The firewall rules stay as long as the pod's network.
     pub(super) fn end(self) {
+        self.retire();
         let signal = |signal| {
-            let mut state = lock(&self.state.0);
-            state.ends = true;
-            if let Some(process) = state.process {
+            if let Some(process) = lock(&self.progress.state.0).process {
                 let _ = kill(Pid::from_raw(process), signal);
             }
-            self.state.1.notify_all();
         };
         signal(Signal::SIGTERM);
         let deadline = Instant::now() + GOODBYE;
@@ -119,13 +112,36 @@ impl Member {
     }
 }
 
+impl Progress {
+    /// Waits until it holds keys.
+    /// Errors: What it waits for, when that takes too long.
+    pub(super) fn wait_for_keys(&self, deadline: Instant) -> Answer {
+        loop {
+            // That of the agent before may still answer.
+            let answering = client::listening_process(&control_socket(&self.id));
+            let is_ours = answering.is_some() && answering == lock(&self.state.0).process;
+            let missing = match is_ours.then(|| check(&self.id)) {
+                Some(Ok(())) => return Ok(()),
+                Some(Err(missing)) => missing,
+                None => "it is not enrolled".to_owned(),
+            };
+            let state = lock(&self.state.0);
+            if let Some(fault) = &state.fault {
+                return Err(fault.clone());
+            }
+            if state.ends || Instant::now() > deadline {
+                let problem = state.problem.as_ref().unwrap_or(&missing);
+                return Err(format!("the pod's member has no keys: {problem}"));
+            }
+            drop(state);
+            std::thread::sleep(LOOK);
+        }
+    }
+}
+
 /// Whether a member holds keys.
 pub(super) fn check(id: &str) -> Answer {
     ask(Probe::Ready, &control_socket(id))
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Keeps the member running until it is to end. The thread, and what it starts, is in the pod's network and has no privilege that a
@@ -215,10 +231,4 @@ fn hand_on(pod: &str, log: PipeReader, state: &Mutex<State>) {
         };
         let _ = writeln!(std::io::stderr(), "{line}");
     }
-}
-
-/// Directories of members that an earlier agent ran.
-pub(super) fn left_behind() -> Vec<PathBuf> {
-    let entries = fs::read_dir(members()).into_iter().flatten();
-    entries.flatten().map(|entry| entry.path()).collect()
 }

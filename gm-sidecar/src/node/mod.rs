@@ -6,25 +6,27 @@
 //!
 //! No container of such a pod starts before its member holds keys: [`plugin`] answers when the agent does, and without an agent it
 //! fails. What the agent has to know after it started again lies in a directory of the node that the next start of the node
-//! empties.
+//! empties. Pods that run already join and leave as the operator says.
 
 pub mod agent;
 mod chain;
+mod changes;
 pub mod inside;
 mod member;
+mod members;
+mod networks;
 pub mod plugin;
 mod removal;
 
-use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crds::node_member::{NodeMember, PodName};
 use crds::pod as place;
-use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
 
 /// Directory of the node with the agent's socket and what belongs to its members.
@@ -33,7 +35,7 @@ const DIRECTORY: &str = "/run/getvpn/node";
 /// A pod's network, and the member that it is to have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Sandbox {
-    /// The runtime's name for it. A pod gets another one when its node starts again.
+    /// The name of its network namespace. A pod gets another one when its node starts again.
     id: String,
     pod: PodName,
     /// Where the pod's network namespace is.
@@ -51,9 +53,7 @@ enum Request {
     Check { id: String },
     /// End it.
     Remove { id: String },
-    /// Can pods start?
-    Ready,
-    /// End all members, and start no other: the next agent is there and takes them over.
+    /// Start no member any more: the next agent is there, and its members take the place of yours.
     HandOver,
 }
 
@@ -65,13 +65,15 @@ fn socket() -> PathBuf {
 }
 
 /// The directory of each member, by the name of its sandbox.
-fn members() -> PathBuf {
+fn member_directories() -> PathBuf {
     Path::new(DIRECTORY).join("members")
 }
 
 /// Where a member is asked.
 fn control_socket(id: &str) -> PathBuf {
-    members().join(id).join(place::CONTROL_SOCKET_FILE)
+    member_directories()
+        .join(id)
+        .join(place::CONTROL_SOCKET_FILE)
 }
 
 /// Whether a text can name a directory of ours.
@@ -80,10 +82,8 @@ fn is_id(text: &str) -> bool {
     !text.is_empty() && text.len() <= 128 && !text.starts_with('.') && text.bytes().all(plain)
 }
 
-/// Moves this thread, and what it starts, into the network of a pod.
-fn enter(network: &Path) -> Result<(), String> {
-    let entered = File::open(network).and_then(|it| Ok(setns(it, CloneFlags::CLONE_NEWNET)?));
-    entered.map_err(|error| format!("{}: {error}", network.display()))
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Asks the agent.

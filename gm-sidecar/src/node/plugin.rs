@@ -11,7 +11,7 @@ use std::time::Duration;
 use crds::node_member::{ANNOTATION, PodName};
 use serde_json::{Value, json};
 
-use super::{Request, Sandbox, ask, is_id, members};
+use super::{Request, Sandbox, ask, member_directories, networks};
 
 /// Name of the plugin and of its program.
 pub(super) const NAME: &str = "getvpn";
@@ -56,29 +56,47 @@ pub fn main() -> ExitCode {
 
 /// What is answered to the configuration `network`, with `variable` the environment.
 fn act(network: &Value, variable: impl Fn(&str) -> String) -> Result<Option<Value>, String> {
-    let id = variable("CNI_CONTAINERID");
-    match variable("CNI_COMMAND").as_str() {
-        "VERSION" => Ok(Some(json!({
+    let id = networks::id(Path::new(&variable("CNI_NETNS")));
+    match (variable("CNI_COMMAND").as_str(), id) {
+        ("VERSION", _) => Ok(Some(json!({
             "cniVersion": "1.1.0",
             "supportedVersions": VERSIONS,
         }))),
-        "ADD" => {
+        ("ADD", id) => {
             let so_far = network
                 .get("prevResult")
                 .ok_or("this plugin works only behind another one, in a list of plugins")?;
-            if let Some(sandbox) = sandbox(network, so_far, id, &variable)? {
+            if let (Some(id), Ok(uid)) = (&id, argument(&variable, "K8S_POD_UID")) {
+                // For the day when it joins, or another pod does that had its address.
+                let _ = networks::note_owner(id, &uid);
+            }
+            if let Some(sandbox) = sandbox(network, so_far, id.unwrap_or_default(), &variable)? {
                 ask(&Request::Add(sandbox), PATIENCE)?;
             }
             Ok(Some(so_far.clone()))
         }
-        "CHECK" if told(network).is_some() => ask(&Request::Check { id }, PATIENCE).map(|()| None),
-        "DEL" if is_id(&id) && members().join(&id).exists() => {
-            // The pod goes whatever is said here. An agent that is away finds out when it comes back.
-            let _ = ask(&Request::Remove { id }, PATIENCE);
+        ("CHECK", Some(id)) if member_directories().join(&id).exists() => {
+            ask(&Request::Check { id }, PATIENCE).map(|()| None)
+        }
+        ("DEL", Some(id)) => {
+            networks::forget_owner(&id);
+            if member_directories().join(&id).exists() {
+                // The pod goes whatever is said here. An agent that is away finds out when it comes back.
+                let _ = ask(&Request::Remove { id }, PATIENCE);
+            }
             Ok(None)
         }
         _ => Ok(None),
     }
+}
+
+/// What the container runtime says of the pod.
+fn argument(variable: &impl Fn(&str) -> String, name: &str) -> Result<String, String> {
+    let arguments = variable("CNI_ARGS");
+    let mut all = arguments.split(';').filter_map(|it| it.split_once('='));
+    let found = all.find(|(key, _)| *key == name);
+    let found = found.map(|(_, value)| value.to_owned());
+    found.ok_or_else(|| format!("the container runtime does not say {name}; update it"))
 }
 
 /// What the webhook said about the pod's member.
@@ -98,13 +116,7 @@ fn sandbox(
     };
     let member = serde_json::from_str(told)
         .map_err(|error| format!("the annotation `{ANNOTATION}` is unreadable: {error}"))?;
-    let arguments = variable("CNI_ARGS");
-    let argument = |name: &str| {
-        let mut all = arguments.split(';').filter_map(|it| it.split_once('='));
-        let found = all.find(|(key, _)| *key == name);
-        let found = found.map(|(_, value)| value.to_owned());
-        found.ok_or_else(|| format!("the container runtime does not say {name}; update it"))
-    };
+    let argument = |name: &str| argument(variable, name);
     let addresses = so_far["ips"].as_array().into_iter().flatten();
     let address = |ip: &Value| -> Option<IpAddr> {
         let address = ip["address"].as_str()?;
@@ -133,7 +145,6 @@ mod tests {
         move |name| {
             let value = match name {
                 "CNI_COMMAND" => command,
-                "CNI_CONTAINERID" => "0a1b",
                 "CNI_NETNS" => "/run/netns/cni-1",
                 "CNI_ARGS" => {
                     "K8S_POD_UID=7;IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web-0"
@@ -148,6 +159,13 @@ mod tests {
     fn other_pods_pass_with_the_result_of_the_plugins_before() {
         let result = json!({ "cniVersion": "1.0.0", "ips": [{ "address": "10.1.0.3/24" }] });
         let network = json!({ "cniVersion": "1.0.0", "prevResult": result });
+        // Without a network, so that nothing is noted on this machine.
+        let variable = |command| {
+            move |name: &str| match name {
+                "CNI_NETNS" => String::new(),
+                _ => variable(command)(name),
+            }
+        };
         assert_eq!(act(&network, variable("ADD")), Ok(Some(result)));
         assert_eq!(act(&network, variable("CHECK")), Ok(None));
         assert!(act(&json!({}), variable("ADD")).is_err(), "alone");

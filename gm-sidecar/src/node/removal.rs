@@ -19,15 +19,27 @@ const PATIENCE: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(500);
 const CONNECT: Duration = Duration::from_secs(3);
 
+/// What the API server says about the agents' DaemonSet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Said {
+    There,
+    Gone,
+    /// Our token is refused: its account is gone, or only this pod, and then another agent comes.
+    Unknown,
+    /// It may say something else in a moment.
+    Unclear,
+}
+
 /// Asks the API server about the agents' DaemonSet. Whatever is unclear counts as there: without the plugin pods would start
 /// without their members.
-pub(super) fn is_removed() -> bool {
+pub(super) fn is_removed(is_replaced: impl Fn() -> bool) -> bool {
     let deadline = Instant::now() + PATIENCE;
-    loop {
+    while !is_replaced() {
         match ask().as_deref().map(judge) {
-            Ok(Some(removed)) => return removed,
-            Ok(None) if Instant::now() < deadline => std::thread::sleep(PAUSE),
-            Ok(None) => return false,
+            Ok(Said::There) => return false,
+            Ok(Said::Gone) => return !is_replaced(),
+            Ok(_) if Instant::now() < deadline => std::thread::sleep(PAUSE),
+            Ok(said) => return said == Said::Unknown && !is_replaced(),
             Err(error) => {
                 tracing::warn!(
                     error,
@@ -37,20 +49,19 @@ pub(super) fn is_removed() -> bool {
             }
         }
     }
+    false
 }
 
-/// What an answer about the DaemonSet says; nothing when it may say something else in a moment.
-fn judge(answer: &str) -> Option<bool> {
-    let (head, body) = answer.split_once("\r\n\r\n")?;
-    match head.split_ascii_whitespace().nth(1)? {
-        // Gone, or the account is.
-        "404" | "401" => Some(true),
-        "200" => {
-            let object: Value = serde_json::from_str(body).ok()?;
-            Some(!object["metadata"]["deletionTimestamp"].is_null())
-        }
+fn judge(answer: &str) -> Said {
+    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
+    let object = serde_json::from_str::<Value>(body);
+    match (head.split_ascii_whitespace().nth(1), object) {
+        (Some("404"), _) => Said::Gone,
+        (Some("401"), _) => Said::Unknown,
+        (Some("200"), Ok(it)) if it["metadata"]["deletionTimestamp"].is_null() => Said::There,
+        (Some("200"), Ok(_)) => Said::Gone,
         // The role goes before the account.
-        _ => None,
+        _ => Said::Unclear,
     }
 }
 
@@ -112,18 +123,18 @@ mod tests {
     fn only_a_clear_answer_removes_the_plugin() {
         let said =
             |status: &str, body: &str| judge(&format!("HTTP/1.0 {status} x\r\nA: b\r\n\r\n{body}"));
-        assert_eq!(said("404", "{}"), Some(true));
-        assert_eq!(said("401", ""), Some(true));
-        assert_eq!(said("200", r#"{"metadata":{"name":"a"}}"#), Some(false));
+        assert_eq!(said("404", "{}"), Said::Gone);
+        assert_eq!(said("401", ""), Said::Unknown);
+        assert_eq!(said("200", r#"{"metadata":{"name":"a"}}"#), Said::There);
         let going = r#"{"metadata":{"deletionTimestamp":"2030-01-01T00:00:00Z"}}"#;
-        assert_eq!(said("200", going), Some(true));
+        assert_eq!(said("200", going), Said::Gone);
         for unclear in [
             said("403", ""),
             said("503", ""),
             said("200", "<html>"),
             judge(""),
         ] {
-            assert_eq!(unclear, None);
+            assert_eq!(unclear, Said::Unclear);
         }
     }
 }

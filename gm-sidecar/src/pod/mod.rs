@@ -5,13 +5,15 @@
 //! renews its certificates in time. When the operator is away it goes on with what it has.
 
 mod enrolment;
-mod operator;
+pub(crate) mod operator;
 pub mod probe;
 #[cfg(test)]
 mod stand_in;
 mod state;
+mod succession;
 mod trust;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -22,10 +24,11 @@ use gm_core::member::TrafficPlan;
 use runtime::shutdown::{Shutdown, Trigger};
 
 use crate::config::{FailureMode, NetworkConfig};
-use crate::guard::{Guard, GuardError};
+use crate::control::client;
+use crate::guard::{Guard, GuardError, raw_sockets};
 use crate::metrics::LatestReport;
 use crate::network::remove_left_behind;
-use crate::runner::{self, Feed, RunError, RunOptions};
+use crate::runner::{self, Feed, Handover, RunError, RunOptions};
 use enrolment::Enrolment;
 use operator::Operator;
 pub use trust::Trust;
@@ -139,6 +142,11 @@ impl Surroundings {
     pub fn control_socket(&self) -> PathBuf {
         self.state.join(place::CONTROL_SOCKET_FILE)
     }
+
+    /// Whether the pod's member of the agent before ours still runs.
+    fn has_predecessor(&self) -> bool {
+        self.on_node.is_some() && client::listener(&self.control_socket()).is_some()
+    }
 }
 
 /// Puts the firewall rules of a pod whose policy is not known in force. Needs a tokio runtime.
@@ -153,32 +161,39 @@ pub async fn close(surroundings: &Surroundings) -> Result<(Guard, TrafficPlan), 
         ike_ports: vec![place::IKE_PORT],
         rekey_groups: Vec::new(),
         operator: endpoint.as_ref().ok().copied(),
+        confined: surroundings.on_node.as_ref().map(|_| BTreeSet::new()),
     };
     let closed = surroundings.failure_mode == FailureMode::FailClosed;
     let plan = TrafficPlan::before_registration(closed, Vec::new());
-    runner::close_with(&guard, &plan).await?;
-    // It would refuse the operator's answers, too, where the kernel checks the way back.
-    let left_behind = remove_left_behind(&NetworkConfig::default()).await;
-    left_behind.map_err(RunError::from)?;
+    // The rules of a predecessor hold, and it carries packets by them until we do.
+    if !surroundings.has_predecessor() {
+        runner::close_with(&guard, &plan).await?;
+        // It would refuse the operator's answers, too, where the kernel checks the way back.
+        let left_behind = remove_left_behind(&NetworkConfig::default()).await;
+        left_behind.map_err(RunError::from)?;
+    }
+    if guard.confined.is_some() {
+        raw_sockets::block_frames(&guard);
+    }
     endpoint?;
     Ok((guard, plan))
 }
 
-/// Enrols and runs behind `guard`, which holds the rules of `plan`, until shutdown.
+/// Enrols and runs behind `guard`, which holds the rules of `plan`, until shutdown; what is left to do when a successor has come.
 /// Errors: [`PodError`]; the firewall rules stay in force.
 pub async fn run(
     surroundings: Surroundings,
     (mut guard, plan): (Guard, TrafficPlan),
     trigger: Trigger,
     mut shutdown: Shutdown,
-) -> Result<(), PodError> {
+) -> Result<Option<Handover>, PodError> {
     let mut trust = surroundings.operator.clone();
     trust.follow(&trust::remembered(&surroundings.state));
     let on_node = surroundings.on_node.clone();
     let operator = Operator::new(&surroundings.enrolment, guard.mark, trust).on_node(on_node);
     let mut place = operator.place();
     let latest = LatestReport::default();
-    let mut enrolment = Enrolment::new(surroundings, operator, latest.clone())?;
+    let mut enrolment = Enrolment::new(surroundings.clone(), operator, latest.clone())?;
     let first = {
         let mut first = std::pin::pin!(enrolment.first());
         loop {
@@ -191,16 +206,20 @@ pub async fn run(
                         guard.install(&plan)?;
                     }
                 }
-                () = shutdown.wait() => return Ok(()),
+                () = shutdown.wait() => return Ok(None),
             }
         }
+    };
+    let options = match surroundings.on_node {
+        Some(_) => succession::arrange(&surroundings, &first.config, trigger.clone())?,
+        None => RunOptions::default(),
     };
     let (updates, feed) = tokio::sync::mpsc::channel(1);
     let follower = tokio::spawn(enrolment.follow(updates));
     let result = runner::run(
         first.config,
         (guard, plan),
-        RunOptions::default(),
+        options,
         Some(Feed {
             updates: feed,
             latest,

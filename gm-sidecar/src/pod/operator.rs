@@ -37,7 +37,7 @@ const ANSWER: Duration = Duration::from_secs(15);
 const LARGEST: usize = 4 << 20;
 
 /// The endpoint. Its files are read for every request: the kubelet renews the token, the operator its authority.
-pub(super) struct Operator {
+pub(crate) struct Operator {
     directory: PathBuf,
     mark: u32,
     trust: Trust,
@@ -49,7 +49,7 @@ pub(super) struct Operator {
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unanswered {
+pub(crate) enum Unanswered {
     /// Not now; trying again may help.
     #[error("the operator does not answer: {0}")]
     Unreachable(String),
@@ -61,7 +61,7 @@ pub(super) enum Unanswered {
 }
 
 impl Operator {
-    pub(super) fn new(directory: &Path, mark: u32, trust: Trust) -> Self {
+    pub(crate) fn new(directory: &Path, mark: u32, trust: Trust) -> Self {
         Self {
             directory: directory.to_owned(),
             mark,
@@ -89,7 +89,7 @@ impl Operator {
 
     /// Posts `body`; nothing when the answer is that there is nothing new. `wait` is how long the operator was asked to
     /// wait.
-    pub(super) async fn post<A: DeserializeOwned>(
+    pub(crate) async fn post<A: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,

@@ -159,6 +159,17 @@ impl Enforcement {
         }
     }
 
+    /// Where we register, for rules that let our mark pass to there alone.
+    pub(super) fn set_key_servers(&mut self, key_servers: &[SocketAddr]) {
+        let ports = key_servers.iter().map(SocketAddr::port).collect();
+        if let Some(known) = &mut self.guard.confined
+            && *known != ports
+        {
+            *known = ports;
+            self.stale = true;
+        }
+    }
+
     /// Where the operator answers from, which is let in from the next change of the rules on.
     pub(super) fn set_operator(&mut self, operator: Option<SocketAddr>) {
         if self.guard.operator != operator {

@@ -31,6 +31,7 @@ impl Runner {
             tracing::error!(%error, "no socket for some key servers");
         }
         self.enforcement.set_ike_ports(self.ike.ports());
+        self.enforcement.set_key_servers(&config.key_servers());
         if config.services != self.config.services {
             match services::install(&self.config.name, &self.config.services, &config.services) {
                 Ok(()) => self.health.unblock(SERVICES),

@@ -18,12 +18,12 @@ use super::drops::Drops;
 use super::enforcement::Enforcement;
 use super::journal::Journal;
 use super::looking::KernelNews;
-use super::{Feed, RunOptions, Runner};
+use super::{Feed, Handover, RunOptions, Runner};
 use crate::config::{Config, FailureMode, Remains};
 use crate::control;
 use crate::credentials::{self, CredentialError};
-use crate::datapath::{self, Handle, StartError};
-use crate::guard::{Guard, GuardError};
+use crate::datapath::{self, Files, Handle, StartError};
+use crate::guard::{Guard, GuardError, raw_sockets};
 use crate::ike::{IkeError, IkeSockets};
 use crate::metrics::{self, LatestReport};
 use crate::network::{self, Network, NetworkError, check_interfaces, other_tunnels};
@@ -63,6 +63,7 @@ pub async fn close(config: &Config) -> Result<(Guard, TrafficPlan), RunError> {
         ike_ports: vec![config.ike.port],
         rekey_groups: Vec::new(),
         operator: None,
+        confined: None,
     };
     let plan = TrafficPlan::before_registration(closed, config.clear_before_registration());
     if closed {
@@ -142,7 +143,7 @@ async fn hold(guard: &Guard, plan: &TrafficPlan) -> Result<(), RunError> {
     Ok(())
 }
 
-/// Runs the member behind `guard`, which holds the rules of `plan`, until shutdown.
+/// Runs the member behind `guard`, which holds the rules of `plan`, until shutdown; what is left to do when a successor has come.
 /// Errors: [`RunError`]; the firewall rules stay in force.
 pub async fn run(
     config: Config,
@@ -151,7 +152,7 @@ pub async fn run(
     feed: Option<Feed>,
     trigger: Trigger,
     shutdown: Shutdown,
-) -> Result<(), RunError> {
+) -> Result<Option<Handover>, RunError> {
     let settings = credentials::group_settings(&config)?;
     for (group, error) in credentials::doubts(&settings, runtime::clock::since_epoch().as_secs()) {
         if error.is_temporal() {
@@ -168,7 +169,13 @@ pub async fn run(
     }
     let (device, policies) = (&config.tun_device, config.network_policies.as_ref());
     network_policies::install(&config.name, device, policies)?;
-    let network = Network::open(&config.network, &config.interfaces, &config.tun_device).await?;
+    let mut network =
+        Network::open(&config.network, &config.interfaces, &config.tun_device).await?;
+    let inherited = options.inheritance.map(|inheritance| {
+        network.succeed(inheritance.routes);
+        (inheritance.predecessor, inheritance.files)
+    });
+    let (predecessor, files) = inherited.unzip();
     check_interfaces(&config.interfaces).await?;
     if plan.closed {
         name_other_tunnels(&config.tun_device).await;
@@ -177,7 +184,10 @@ pub async fn run(
     if let Err(error) = privileges::reduce() {
         tracing::warn!(%error, "continuing with more privileges than needed");
     }
-    let data_path = start_data_path(&config, &network).await?;
+    let data_path = start_data_path(&config, &network, files).await?;
+    if guard.confined.is_some() {
+        raw_sockets::block_frames_to_device(&guard);
+    }
     if let Some(datagrams) = data_path.ike_datagrams() {
         ike.share_esp_port(datagrams, data_path.ike_sender());
     }
@@ -220,6 +230,7 @@ pub async fn run(
     let news = KernelNews::listen(&guard.member);
     let mut enforcement = Enforcement::new(guard, plan, &interfaces, data_path.tun_index());
     enforcement.set_ike_ports(ike.ports());
+    enforcement.set_key_servers(&key_servers);
     let mut runner = Runner {
         config,
         member,
@@ -240,8 +251,18 @@ pub async fn run(
     };
     // Not once it is registered: at boot the network, and with it every key server, waits for the unit of this process.
     runtime::notify::serving(&runner.health);
+    if let Some(predecessor) = predecessor {
+        runner.succeed(predecessor).await;
+    }
     runner.serve(unknown_spis, queue, updates, shutdown).await?;
-    runner.end(options).await
+    match options.successor.and_then(|mut it| it.try_recv().ok()) {
+        Some(successor) => Ok(Some(Handover {
+            successor,
+            routes: runner.network.position(),
+            data_path: runner.data_path,
+        })),
+        None => runner.end(options.remove_guard).await.map(|()| None),
+    }
 }
 
 async fn name_other_tunnels(own: &str) {
@@ -274,12 +295,16 @@ async fn serve_metrics(
     Ok(())
 }
 
-async fn start_data_path(config: &Config, network: &Network) -> Result<Handle, RunError> {
+async fn start_data_path(
+    config: &Config,
+    network: &Network,
+    inherited: Option<Files>,
+) -> Result<Handle, RunError> {
     let link_mtu = match config.mtu_bytes {
         0 => network.link_mtu().await?,
         octets => octets,
     };
-    let data_path = datapath::start(datapath::Config {
+    let settings = datapath::Config {
         member: config.name.clone(),
         interfaces: config.interfaces.clone(),
         tun_name: config.tun_device.clone(),
@@ -290,7 +315,11 @@ async fn start_data_path(config: &Config, network: &Network) -> Result<Handle, R
         queues: config.queues(),
         forwards: network::forwards(),
         ..datapath::Config::default()
-    })
+    };
+    let data_path = match inherited {
+        Some(files) => datapath::stand_by(settings, files),
+        None => datapath::start(settings),
+    }
     .map_err(RunError::DataPath)?;
     network.fit_trains(data_path.tun_index()).await;
     data_path.copy_multicast(config.multicast_copies());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crds::v1alpha1::{GroupMember, MemberPlacement};
+use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
@@ -26,6 +26,7 @@ use crate::back_off::about;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::Error;
+use crate::node_agents::running_pods::{is_on_node, join};
 use crate::reports::PodKey;
 use crate::unmarked::Pods;
 
@@ -93,9 +94,17 @@ pub(super) async fn reconcile(
         ),
         None => None,
     };
-    let without_sidecar = unmarked.as_ref().map_or_else(Vec::new, |there| {
+    let mut without_sidecar = unmarked.as_ref().map_or_else(Vec::new, |there| {
         without_sidecar(&there.alive, &name, members)
     });
+    let injection = injection(&worker.context, members, &object, &pods);
+    // Not before there are keys to be had: a member that starts holds the traffic of its pod back.
+    let is_served =
+        rejection.is_none() && registered.is_some() && policy.is_some_and(Result::is_ok);
+    if is_on_node(&object) && is_served && injection.admits_pods() {
+        let waiting = without_sidecar;
+        without_sidecar = join(&worker.context, &findings.catalog, &own, waiting).await?;
+    }
     let mut noticed: Vec<Finding> = in_clear.into_iter().collect();
     let certified = object
         .uid()
@@ -118,7 +127,7 @@ pub(super) async fn reconcile(
         registered: registered.as_deref(),
         reports: &reports,
         sidecar_image: &worker.context.arguments.sidecar_image,
-        injection: injection(&worker.context, members, &object, &pods),
+        injection,
     };
     let status = status_with(&facts, noticed);
     let written = crate::status::write(
@@ -170,7 +179,7 @@ fn injection(
     let namespaces = context.stores.namespaces.as_ref();
     let namespace = namespaces.and_then(|namespaces| namespaces.get_global(&own));
     allowed(&Circumstances {
-        on_node: member.spec.placement == MemberPlacement::Node,
+        on_node: is_on_node(member),
         node_agents: context.arguments.node_agents == Switch::Enabled,
         about_pods: member.spec.pod_selector.is_some() || !pods.is_empty() || host_network > 0,
         namespace: namespace.as_ref().map(|namespace| namespace.labels()),

@@ -74,7 +74,12 @@ pub fn start(context: &Context, serving: &Serving, shutdown: &Shutdown) -> Actin
         worker.applier.clone(),
     ));
     if context.arguments.node_agents == Switch::Enabled {
-        triggers.spawn(node_agents::mark_nodes(context.clone()));
+        triggers.spawn(node_agents::keep_labels(context.clone()));
+        let queues = queues.clone();
+        triggers.spawn(node_agents::running_pods::notice(
+            context.clone(),
+            move |namespace, name| queues.members.push(namespace, name),
+        ));
     }
     let members = queues.clone();
     triggers.spawn(certificate_requests::answer_all(

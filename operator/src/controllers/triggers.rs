@@ -15,6 +15,8 @@ use tokio::task::JoinSet;
 
 use super::queue::Queues;
 use crate::context::Context;
+use crate::node_agents::is_agent;
+use crate::node_agents::running_pods::is_on_node;
 use crate::store::{Objects, Touch};
 use crate::stores::Stores;
 
@@ -116,6 +118,13 @@ fn pod(queues: &Queues, stores: &Stores, pod: &Pod) {
         && let Some(group) = pod.labels().get(labels::GROUP)
     {
         queues.groups.push(&namespace, group);
+    }
+    // Pods of its node may have waited for it.
+    if is_agent(pod) {
+        for member in stores.members.all().iter().filter(|it| is_on_node(it)) {
+            let namespace = member.namespace().unwrap_or_default();
+            queues.members.push(&namespace, &member.name_any());
+        }
     }
     // It has no labels of membership; whoever chooses it reports about it.
     if role == Some(labels::OUTSIDER) {

@@ -39,12 +39,7 @@ impl Caller {
     /// The pod whose token a request carries.
     pub(super) async fn of(enrolment: &Enrolment, headers: &HeaderMap) -> Result<Self, Refused> {
         let context = &enrolment.context;
-        let token = headers
-            .get(header::AUTHORIZATION)
-            .and_then(|value| value.to_str().ok())
-            .and_then(|value| value.strip_prefix("Bearer "))
-            .ok_or_else(|| rejected("the request has no `Authorization: Bearer TOKEN`"))?;
-        let user = review(&context.client, &enrolment.judgements, token).await?;
+        let user = user(enrolment, headers).await?;
         let (key, pod) = match headers.get(FOR_POD) {
             Some(named) => on_node(context, &user, named, headers).await?,
             None => {
@@ -65,6 +60,34 @@ impl Caller {
             enforces_network_policies: headers.contains_key(ENFORCES_NETWORK_POLICIES),
         })
     }
+
+    /// Takes the pod as the watch shows it now: its own labels decide about its groups and NetworkPolicies.
+    pub(super) fn refresh(&mut self, context: &Context) {
+        if let Some(pod) = watched(context, &self.key) {
+            self.pod = pod;
+        }
+    }
+}
+
+/// Whose token a request carries.
+async fn user(enrolment: &Enrolment, headers: &HeaderMap) -> Result<UserInfo, Refused> {
+    let token = headers
+        .get(header::AUTHORIZATION)
+        .and_then(|value| value.to_str().ok())
+        .and_then(|value| value.strip_prefix("Bearer "))
+        .ok_or_else(|| rejected("the request has no `Authorization: Bearer TOKEN`"))?;
+    review(&enrolment.context.client, &enrolment.judgements, token).await
+}
+
+/// The node whose agent asks.
+pub(super) async fn agent(enrolment: &Enrolment, headers: &HeaderMap) -> Result<String, Refused> {
+    let user = user(enrolment, headers).await?;
+    node_of_agent(&user, &enrolment.context.arguments.namespace).ok_or_else(no_agent)
+}
+
+fn no_agent() -> Refused {
+    let message = "only the agent of its node may ask for a pod without a sidecar";
+    Refused::new(StatusCode::FORBIDDEN, "NotItsNode", message)
 }
 
 /// The pod for which the agent of its node asks.
@@ -74,10 +97,6 @@ async fn on_node(
     named: &HeaderValue,
     headers: &HeaderMap,
 ) -> Result<(PodKey, Arc<Pod>), Refused> {
-    let no_agent = || {
-        let message = "only the agent of its node may ask for a pod without a sidecar";
-        Refused::new(StatusCode::FORBIDDEN, "NotItsNode", message)
-    };
     let node = node_of_agent(user, &context.arguments.namespace).ok_or_else(no_agent)?;
     let named = named.to_str().unwrap_or_default();
     let PodName {
@@ -188,17 +207,20 @@ fn bound_pod(user: &UserInfo) -> Option<PodKey> {
     })
 }
 
+fn is(pod: &Pod, key: &PodKey) -> bool {
+    pod.metadata.uid.as_ref() == Some(&key.uid)
+}
+
+/// The pod as the watch shows it, once it has an address there.
+fn watched(context: &Context, key: &PodKey) -> Option<Arc<Pod>> {
+    let pod = context.stores.pods.get(&key.namespace, &key.name)?;
+    let has_address = pod.status.as_ref()?.pod_ip.is_some();
+    (is(&pod, key) && has_address).then_some(pod)
+}
+
 /// The pod as the watch shows it, or as the API server does: it may be quicker than the watch.
 async fn find(context: &Context, key: &PodKey) -> Result<Arc<Pod>, Refused> {
-    let is = |pod: &Pod| pod.metadata.uid.as_deref() == Some(key.uid.as_str());
-    let has_address = |pod: &Pod| {
-        let status = pod.status.as_ref();
-        status.is_some_and(|status| status.pod_ip.is_some())
-    };
-    if let Some(pod) = context.stores.pods.get(&key.namespace, &key.name)
-        && is(&pod)
-        && has_address(&pod)
-    {
+    if let Some(pod) = watched(context, key) {
         return Ok(pod);
     }
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &key.namespace);
@@ -207,7 +229,7 @@ async fn find(context: &Context, key: &PodKey) -> Result<Arc<Pod>, Refused> {
         .await
         .map_err(|error| Refused::not_ready(format!("the pod cannot be read: {error}")))?;
     match found {
-        Some(pod) if is(&pod) => Ok(Arc::new(pod)),
+        Some(pod) if is(&pod, key) => Ok(Arc::new(pod)),
         _ => Err(Refused::new(
             StatusCode::FORBIDDEN,
             "PodGone",

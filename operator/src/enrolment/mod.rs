@@ -7,6 +7,7 @@ mod caller;
 mod changes;
 mod member_config;
 mod network_policies;
+mod node;
 mod pod_events;
 #[cfg(test)]
 mod table;
@@ -24,8 +25,8 @@ use crds::enrolment::{
     ENROL, EnrolAnswer, EnrolRequest, GroupCertificate, MOST_WAIT_SECONDS, Refusal, WATCH,
     WatchRequest,
 };
-use crds::pod;
 use crds::v1alpha1::GroupMember;
+use crds::{node_member, pod};
 use k8s_openapi::api::core::v1::Pod;
 use operator_core::group_member::pods::has_ended;
 use operator_core::injection::OperatorIdentity;
@@ -96,6 +97,10 @@ pub fn router(enrolment: Enrolment) -> Router {
         .route(ENROL, post(enrol))
         .route(WATCH, post(watch))
         .layer(DefaultBodyLimit::max(LARGEST_REQUEST))
+        .route(
+            node_member::CHANGES,
+            post(node::changes).layer(DefaultBodyLimit::max(node::LARGEST_REQUEST)),
+        )
         .with_state(enrolment)
 }
 
@@ -204,7 +209,7 @@ async fn watch(
     Json(request): Json<WatchRequest>,
 ) -> Response {
     let context = &enrolment.context;
-    let caller = match Caller::of(&enrolment, &headers).await {
+    let mut caller = match Caller::of(&enrolment, &headers).await {
         Ok(caller) => caller,
         Err(refused) => {
             let answer = Err(refused);
@@ -222,6 +227,7 @@ async fn watch(
     let mut changes = enrolment.changes.within(&caller.key.namespace);
     loop {
         changes.seen();
+        caller.refresh(context);
         match member_config::of(&enrolment, &caller, &held) {
             Ok(pod_member) if !pod_member.configured.is_of(&request.revision) => {
                 return written(Ok(pod_member.configured));

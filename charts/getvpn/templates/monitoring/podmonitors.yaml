@@ -40,6 +40,28 @@ spec:
             - __meta_kubernetes_pod_label_getvpn_dev_group
           targetLabel: key_servers
         {{- end }}
+    {{- if and (eq $role "member") $.Values.nodeAgent.enabled }}
+    # Members on nodes listen in their pods, which declare no port for it.
+    - path: /metrics
+      interval: {{ $.Values.metrics.podMonitor.interval }}
+      relabelings:
+        - action: keep
+          sourceLabels:
+            - __meta_kubernetes_pod_annotationpresent_getvpn_dev_node_member
+          regex: "true"
+        {{- range $address, $target := dict "([^:]+)" "$1:9446" "(.*:.*)" "[$1]:9446" }}
+        - sourceLabels:
+            - __meta_kubernetes_pod_ip
+          regex: {{ quote $address }}
+          targetLabel: __address__
+          replacement: {{ quote $target }}
+        {{- end }}
+        # One target for the pod, whatever containers it has.
+        - action: labeldrop
+          regex: container
+        - targetLabel: job
+          replacement: getvpn-members
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

@@ -4,6 +4,7 @@
 //! The only module of this crate with unsafe code.
 #![allow(unsafe_code)]
 
+mod descriptors;
 mod receive;
 mod send;
 mod source;
@@ -13,11 +14,12 @@ use std::io;
 use std::mem::size_of;
 use std::os::fd::RawFd;
 
+pub(super) use descriptors::{receive_file, send_file};
 pub(super) use receive::{AT_ONCE, Received, receive, receive_ipv4_frames, receive_several};
 pub(crate) use send::send_ike;
 pub(super) use send::{Marks, send, send_each, send_frames};
 pub(crate) use source::join_source;
-pub(super) use tun::{bring_up, open_tun, set_mtu, set_queue_length};
+pub(super) use tun::{bring_up, offload, open_tun, set_mtu, set_queue_length};
 
 /// Octets of control data: two addresses' worth of packet information and three integers, with room to spare.
 const CONTROL: usize = 256;

@@ -86,7 +86,7 @@ fn left_behind(facts: &Facts, members: &Selectors<'_>, findings: &mut Vec<Findin
                 count(pods.len()),
                 pods.join(", ")
             ),
-            remedy: "create a GroupMember that chooses them, under any name, or they lose Services whose pods change; to end their membership restart them (`kubectl rollout restart`), after which they send unencrypted, then `kubectl getvpn rekey GROUP --replace`"
+            remedy: "create a GroupMember that chooses them, under any name, or they lose Services whose pods change; to end their membership restart them (`kubectl rollout restart`), or with `placement: Node` label them `getvpn.dev/inject=disabled`, after which they send unencrypted, then `kubectl getvpn rekey GROUP --replace`"
                 .to_owned(),
         });
     }

@@ -79,6 +79,18 @@ pub fn has_ended(pod: &Pod) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
+/// Whether a pod has no member any more: it has ended, or has left while it runs.
+pub fn has_departed(pod: &Pod) -> bool {
+    let inject = pod
+        .metadata
+        .labels
+        .as_ref()
+        .and_then(|it| it.get(labels::INJECT));
+    let has_left =
+        labels::role(&pod.metadata).is_none() && inject.is_some_and(|it| it == labels::DISABLED);
+    has_left || has_ended(pod)
+}
+
 /// Whether a pod is made for work that ends.
 fn ends(spec: &PodSpec) -> bool {
     let policy = spec.restart_policy.as_deref();

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use crds::admin::status::MemberRow;
 use crds::enrolment::MemberReport;
 use crds::v1alpha1::{
-    FailureMode, GetVpnGroup, GroupMember, GroupMemberStatus, MemberDirection, NetworkPolicyMode,
-    PodsStatus, RekeyTransport, UnhealthyPod,
+    FailureMode, GetVpnGroup, GroupMember, GroupMemberStatus, MemberDirection, MemberPlacement,
+    NetworkPolicyMode, PodsStatus, RekeyTransport, UnhealthyPod,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
@@ -254,8 +254,14 @@ fn registration(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
         1 => ("1 pod has no sidecar and sends".to_owned(), "it"),
         count => (format!("{count} pods have no sidecar and send"), "them"),
     };
+    let remedy = match facts.member.spec.placement {
+        MemberPlacement::Sidecar => format!("restart {them} (`kubectl rollout restart`)"),
+        MemberPlacement::Node => {
+            "pods join when the group's key servers answer and their node has a ready agent: see to that".to_owned()
+        }
+    };
     let mut message = format!(
-        "{who} unencrypted: {}; restart {them} (`kubectl rollout restart`), or label {them} `{}: {}` if that is meant",
+        "{who} unencrypted: {}; {remedy}, or label {them} `{}: {}` if that is meant",
         first_few(&names),
         labels::INJECT,
         labels::DISABLED

@@ -34,6 +34,13 @@ pub struct Allowed {
     pub message: String,
 }
 
+impl Allowed {
+    /// Whether pods get a member at all, be it not every one.
+    pub fn admits_pods(&self) -> bool {
+        matches!(self.reason, "Allowed" | "NoTunDevice" | "HostNetwork")
+    }
+}
+
 /// Judges the circumstances; what concerns every pod comes first.
 pub fn allowed(circumstances: &Circumstances<'_>) -> Allowed {
     let not = |reason, message| Allowed {

@@ -23,6 +23,7 @@ use crate::{fingerprint, labels};
 pub use allowed::{Allowed, Circumstances, allowed};
 pub use conflict::{Conflict, conflict};
 pub use joining::{Joined, joined};
+pub use on_node::{joining, leaving};
 pub use patch::Addition;
 pub use sidecar::{Defect, OperatorIdentity, Template, TunDevice, defect};
 

@@ -1,12 +1,13 @@
 //! What makes a pod a member without a container in it (`placement: Node`): an annotation for the agent of its node, labels, and the
-//! nodes that have an agent.
+//! nodes that have an agent. A pod that runs can get and lose the first two.
 
 use crds::node_member::{ANNOTATION, NODE_LABEL, READY};
 use crds::v1alpha1::{GroupMember, MemberPlacement};
-use serde_json::{Value, json};
+use k8s_openapi::api::core::v1::Pod;
+use serde_json::{Map, Value, json};
 
 use super::patch::{self, Addition};
-use super::{record, sidecar};
+use super::{Catalog, Decision, Template, decide, record, sidecar};
 use crate::labels;
 use crate::selection::name;
 
@@ -17,23 +18,67 @@ pub(super) fn is_wanted(members: &[&GroupMember]) -> bool {
         .any(|member| member.spec.placement == MemberPlacement::Node)
 }
 
-/// What is added to the pod; nothing when all of it is there.
-pub(super) fn additions(pod: &Value, members: &[&GroupMember], version: &str) -> Vec<Addition> {
+/// Labels and annotations of a pod that takes part by `members`.
+fn marks(members: &[&GroupMember], version: &str) -> [Vec<(String, String)>; 2] {
     let told = sidecar::beginning(members);
     let told = serde_json::to_string(&told).expect("it has no odd keys");
     let names: Vec<String> = members.iter().map(|member| name(member)).collect();
-    let annotations = [
+    let annotations = vec![
         (
             labels::INJECTED.to_owned(),
             record(&names, &json!(told), version),
         ),
         (ANNOTATION.to_owned(), told),
     ];
+    [patch::own_labels(&names), annotations]
+}
+
+/// The merge patch that makes a running pod a member; none unless the webhook would give it a member on its node.
+pub fn joining(pod: &Pod, catalog: &Catalog<'_>, template: &Template) -> Option<Value> {
+    let Decision::Inject(injection) = decide(&json!(pod), catalog, template) else {
+        return None;
+    };
+    let members = injection.members.iter();
+    let members: Vec<_> = members.filter_map(|it| catalog.members.named(it)).collect();
+    let [labels, annotations] = marks(&members, &template.version)
+        .map(|marks| marks.into_iter().map(|(key, value)| (key, json!(value))));
+    is_wanted(&members).then(|| metadata(pod, labels.collect(), annotations.collect()))
+}
+
+/// The merge patch that ends the membership of a running pod; none unless the pod has opted out. That no GroupMember chooses it any
+/// more is not enough: a deletion by mistake must not end the encryption.
+pub fn leaving(pod: &Pod) -> Option<Value> {
+    let own = pod.metadata.labels.as_ref()?;
+    let is_on_node = pod.metadata.annotations.as_ref()?.contains_key(ANNOTATION);
+    if !is_on_node || own.get(labels::INJECT)? != labels::DISABLED {
+        return None;
+    }
+    let is_ours = |label: &&String| *label == labels::ROLE || labels::member_of(label).is_some();
+    let gone = own
+        .keys()
+        .filter(is_ours)
+        .map(|it| (it.clone(), Value::Null));
+    let annotations = [labels::INJECTED, ANNOTATION].map(|it| (it.to_owned(), Value::Null));
+    Some(metadata(pod, gone.collect(), Map::from_iter(annotations)))
+}
+
+/// A change that applies only to the pod as it was seen.
+fn metadata(pod: &Pod, labels: Map<String, Value>, annotations: Map<String, Value>) -> Value {
+    json!({ "metadata": {
+        "resourceVersion": pod.metadata.resource_version,
+        "labels": labels,
+        "annotations": annotations,
+    } })
+}
+
+/// What is added to a new pod; nothing when all of it is there.
+pub(super) fn additions(pod: &Value, members: &[&GroupMember], version: &str) -> Vec<Addition> {
+    let [labels, annotations] = marks(members, version);
     let nodes = [(NODE_LABEL.to_owned(), READY.to_owned())];
     let mut patch = Vec::new();
     for (place, entries) in [
-        ("/metadata/labels", patch::own_labels(&names)),
-        ("/metadata/annotations", annotations.to_vec()),
+        ("/metadata/labels", labels),
+        ("/metadata/annotations", annotations),
         ("/spec/nodeSelector", nodes.to_vec()),
     ] {
         let there = pod.pointer(place);

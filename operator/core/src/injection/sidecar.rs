@@ -45,7 +45,7 @@ pub struct Template {
 }
 
 /// How members know the enrolment endpoint.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorIdentity {
     /// The name in its certificate.
     pub name: String,

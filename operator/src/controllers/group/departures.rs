@@ -10,7 +10,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use operator_core::group_member::departures::without_pod;
-use operator_core::group_member::pods::has_ended;
+use operator_core::group_member::pods::{has_departed, has_ended};
 
 use crate::controllers::worker::{Memory, Worker};
 use crate::observations::Rows;
@@ -77,7 +77,7 @@ async fn departed(
     let questions = missed.map(|(name, row)| async move {
         match pods.get_opt(name).await {
             Ok(pod) => {
-                let gone = pod.is_none_or(|pod| has_ended(&pod));
+                let gone = pod.is_none_or(|pod| has_departed(&pod));
                 gone.then(|| row.registration_id.clone())
             }
             Err(error) => {

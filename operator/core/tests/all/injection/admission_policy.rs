@@ -248,4 +248,6 @@ fn a_pod_with_a_member_on_its_node_passes_if_it_can_run_on_no_other_and_keeps_it
     let mut without = pod.clone();
     without["metadata"]["annotations"] = json!({});
     assert!(!may(&without));
+    without["metadata"]["labels"]["getvpn.dev/inject"] = json!("disabled");
+    assert!(may(&without), "it has opted out");
 }

@@ -1,10 +1,12 @@
 //! Which pods get a sidecar, and what is said to those that do not.
 
-use operator_core::injection::{Decision, OperatorIdentity, Reason, TunDevice, defect};
+use operator_core::injection::{
+    Decision, OperatorIdentity, Reason, TunDevice, defect, joining, leaving,
+};
 use operator_core::traces::Collector;
 use serde_json::{Value, json};
 
-use super::{judge, judge_among, on_node, operations, patched, phone, template};
+use super::{catalog, judge, judge_among, objects, on_node, operations, patched, phone, template};
 
 fn refusal(pod: &Value) -> (Reason, String) {
     match judge(pod, &template()) {
@@ -420,4 +422,42 @@ fn a_pod_whose_member_runs_on_the_node_keeps_its_containers_and_runs_where_there
         panic!("no agent would run its member");
     };
     assert_eq!(notice.reason, Reason::NoNodeAgent);
+}
+
+#[test]
+fn a_running_pod_joins_as_a_new_one_would_and_leaves_only_when_it_opts_out() {
+    let typed = |pod: &Value| serde_json::from_value(pod.clone()).expect("a pod");
+    let merged = |pod: &Value, patch: Option<Value>| {
+        let mut pod = pod.clone();
+        json_patch::merge(&mut pod, &patch.expect("a change"));
+        pod
+    };
+    let placed = on_node();
+    let join = |pod: &Value| joining(&typed(pod), &catalog(&placed), &template());
+    let mut member = merged(&phone(), join(&phone()));
+    let new = patched(
+        &phone(),
+        &operations(judge_among(&phone(), &template(), &placed)),
+    );
+    assert_eq!(member["metadata"], new["metadata"]);
+    assert_eq!(member["spec"], phone()["spec"]);
+
+    let sidecar = joining(&typed(&phone()), &catalog(objects()), &template());
+    assert_eq!(sidecar, None, "no container can be added");
+    let mut of_node = phone();
+    of_node["spec"]["hostNetwork"] = json!(true);
+    assert_eq!(join(&of_node), None);
+
+    member["metadata"]["labels"]["app"] = json!("fax");
+    assert_eq!(
+        leaving(&typed(&member)),
+        None,
+        "that none chooses it is not enough"
+    );
+    member["metadata"]["labels"]["getvpn.dev/inject"] = json!("disabled");
+    let left = merged(&member, leaving(&typed(&member)));
+    let labels = json!({ "app": "fax", "getvpn.dev/inject": "disabled" });
+    assert_eq!(left["metadata"]["labels"], labels);
+    assert_eq!(left["metadata"]["annotations"], json!({}));
+    assert_eq!(leaving(&typed(&left)), None);
 }

@@ -1,0 +1,83 @@
+{{- if .Values.nodeAgent.enabled }}
+{{- if .Values.rbac.create }}
+# The operator says by a label which nodes have an agent, and by labels and annotations which running pods are members.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: getvpn-operator-labels
+  {{- include "getvpn.metadata" . | nindent 2 }}
+rules:
+  - apiGroups: [""]
+    resources: [nodes, pods]
+    verbs: [patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: getvpn-operator-labels
+  {{- include "getvpn.metadata" . | nindent 2 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: getvpn-operator-labels
+subjects:
+  - kind: ServiceAccount
+    name: {{ include "getvpn.serviceAccountName" . }}
+    namespace: {{ .Release.Namespace }}
+{{- end }}
+{{- if .Values.rbac.restrictOperator }}
+---
+# Roles cannot say which labels and annotations. This leaves the operator its own.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-operator-labels
+  {{- include "getvpn.metadata" . | nindent 2 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: [v1]
+        operations: [UPDATE]
+        resources: [nodes, pods]
+  matchConditions:
+    - name: by-the-operator
+      expression: request.userInfo.username == '{{ printf "system:serviceaccount:%s:%s" .Release.Namespace (include "getvpn.serviceAccountName" .) }}'
+  variables:
+    {{- range $field := list "labels" "annotations" }}
+    - name: {{ $field }}Before
+      expression: "has(oldObject.metadata.{{ $field }}) ? oldObject.metadata.{{ $field }} : {}"
+    - name: {{ $field }}After
+      expression: "has(object.metadata.{{ $field }}) ? object.metadata.{{ $field }} : {}"
+    - name: {{ $field }}Changed
+      expression: >-
+        variables.{{ $field }}Before.filter(it, !(it in variables.{{ $field }}After))
+        + variables.{{ $field }}After.filter(it, !(it in variables.{{ $field }}Before)
+        || variables.{{ $field }}Before[it] != variables.{{ $field }}After[it])
+    {{- end }}
+  validations:
+    - expression: >-
+        object.spec == oldObject.spec
+        {{- range $field := list "finalizers" "ownerReferences" }}
+        && (has(object.metadata.{{ $field }}) ? object.metadata.{{ $field }} : [])
+        == (has(oldObject.metadata.{{ $field }}) ? oldObject.metadata.{{ $field }} : [])
+        {{- end }}
+        && (request.resource.resource == 'nodes'
+        ? variables.labelsChanged.all(it, it == 'getvpn.dev/node-agent') && size(variables.annotationsChanged) == 0
+        : variables.labelsChanged.all(it, it.startsWith('member.getvpn.dev/') || (it == 'getvpn.dev/role'
+        && [variables.labelsBefore, variables.labelsAfter].all(all, !(it in all) || all[it] == 'member')))
+        && variables.annotationsChanged.all(it, it in ['getvpn.dev/injected', 'getvpn.dev/node-member']))
+      message: "the account of getvpn's operator may only change the label `getvpn.dev/node-agent` of a node, and the labels and annotations that make a pod a member"
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-operator-labels
+  {{- include "getvpn.metadata" . | nindent 2 }}
+spec:
+  policyName: getvpn-operator-labels
+  validationActions: [Deny]
+{{- end }}
+{{- end }}

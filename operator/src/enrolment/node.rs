@@ -1,0 +1,158 @@
+//! Tells the agent of a node which of its running pods join and leave.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use crds::node_member::{ANNOTATION, CHANGES_WAIT_SECONDS, Changes, Joining, PodName, Running};
+use k8s_openapi::api::core::v1::Pod;
+use kube::{Api, ResourceExt};
+use operator_core::group_member::pods::has_ended;
+
+use super::changes::TOGETHER;
+use super::member_config::addresses;
+use super::{Enrolment, caller, log, written};
+use crate::context::Context;
+use crate::store::news;
+
+/// Room for 500 pods with the longest names.
+pub(super) const LARGEST_REQUEST: usize = 256 << 10;
+
+pub(super) async fn changes(
+    State(enrolment): State<Enrolment>,
+    headers: HeaderMap,
+    Json(running): Json<Running>,
+) -> Response {
+    let node = match caller::agent(&enrolment, &headers).await {
+        Ok(node) => node,
+        Err(refused) => {
+            let answer = Err(refused);
+            log(&enrolment, "watch", None, &answer);
+            return written::<()>(answer);
+        }
+    };
+    let context = &enrolment.context;
+    let mut touched = context.stores.pods.touched();
+    let some = async {
+        loop {
+            let changes = of_node(context, &node, &running.pods).await;
+            if changes != Changes::default() {
+                return changes;
+            }
+            news(&mut touched, |touch| is_on(touch.object(), &node)).await;
+            tokio::time::sleep(TOGETHER).await;
+            touched = touched.resubscribe();
+        }
+    };
+    match tokio::time::timeout(Duration::from_secs(CHANGES_WAIT_SECONDS), some).await {
+        Ok(changes) => Json(changes).into_response(),
+        Err(_) => StatusCode::NO_CONTENT.into_response(),
+    }
+}
+
+async fn of_node(context: &Context, node: &str, running: &[PodName]) -> Changes {
+    let all = context.stores.pods.all().into_iter();
+    let members: Vec<Arc<Pod>> = all.filter(|pod| is_member_on(pod, node)).collect();
+    let lacking = members.iter().filter(|it| !running.contains(&name(it)));
+    let mut changes = Changes {
+        join: lacking.filter_map(|pod| joining(pod)).collect(),
+        leave: Vec::new(),
+    };
+    let known: Vec<PodName> = members.iter().map(|pod| name(pod)).collect();
+    for pod in running.iter().filter(|pod| !known.contains(pod)) {
+        // The watch may be behind. Only the API server's word ends the encryption.
+        let pods: Api<Pod> = Api::namespaced(context.client.clone(), &pod.namespace);
+        if let Ok(Some(now)) = pods.get_opt(&pod.name).await
+            && has_left(&now, pod, node)
+        {
+            changes.leave.push(pod.clone());
+        }
+    }
+    changes
+}
+
+fn name(pod: &Pod) -> PodName {
+    PodName {
+        namespace: pod.namespace().unwrap_or_default(),
+        name: pod.name_any(),
+        uid: pod.uid().unwrap_or_default(),
+    }
+}
+
+fn is_on(pod: &Pod, node: &str) -> bool {
+    pod.spec.as_ref().and_then(|it| it.node_name.as_deref()) == Some(node)
+}
+
+fn is_member_on(pod: &Pod, node: &str) -> bool {
+    is_on(pod, node) && pod.annotations().contains_key(ANNOTATION)
+}
+
+/// Whether `now` is the pod that the agent of `node` has a member for, and is to have none.
+fn has_left(now: &Pod, pod: &PodName, node: &str) -> bool {
+    name(now) == *pod && is_on(now, node) && !is_member_on(now, node)
+}
+
+/// Nothing for a pod without a network of its own, or that is about to lose it.
+fn joining(pod: &Pod) -> Option<Joining> {
+    let addresses = addresses(pod);
+    let ends = has_ended(pod) || pod.metadata.deletion_timestamp.is_some();
+    if ends || addresses.is_empty() || pod.spec.as_ref()?.host_network == Some(true) {
+        return None;
+    }
+    Some(Joining {
+        pod: name(pod),
+        addresses,
+        member: serde_json::from_str(pod.annotations().get(ANNOTATION)?).ok()?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pod(change: impl FnOnce(&mut Value)) -> Pod {
+        let told = r#"{"interfaces":["eth0"],"failureMode":"FailClosed","log":"info"}"#;
+        let mut pod = json!({
+            "metadata": { "namespace": "shop", "name": "web", "uid": "7", "annotations": { ANNOTATION: told } },
+            "spec": { "nodeName": "node-1", "containers": [] },
+            "status": { "phase": "Running", "podIP": "10.1.0.3" },
+        });
+        change(&mut pod);
+        serde_json::from_value(pod).expect("a pod")
+    }
+
+    #[test]
+    fn only_pods_that_run_in_a_network_of_their_own_join() {
+        let joins = joining(&pod(|_| ())).expect("it runs");
+        assert_eq!(joins.pod.to_string(), "shop/web/7");
+        assert_eq!(joins.member.interfaces, ["eth0"]);
+        for (part, field, value) in [
+            ("spec", "hostNetwork", json!(true)),
+            ("status", "podIP", Value::Null),
+            ("status", "phase", json!("Succeeded")),
+            (
+                "metadata",
+                "deletionTimestamp",
+                json!("2030-01-01T00:00:00Z"),
+            ),
+        ] {
+            assert_eq!(joining(&pod(|it| it[part][field] = value)), None, "{field}");
+        }
+    }
+
+    #[test]
+    fn only_the_very_pod_without_its_annotation_leaves() {
+        let member = pod(|_| ());
+        let plain = pod(|it| it["metadata"]["annotations"] = Value::Null);
+        assert!(has_left(&plain, &name(&member), "node-1"));
+        assert!(!has_left(&member, &name(&member), "node-1"));
+        assert!(!has_left(&plain, &name(&member), "node-2"));
+        let earlier = pod(|it| it["metadata"]["uid"] = json!("6"));
+        assert!(!has_left(&plain, &name(&earlier), "node-1"));
+    }
+}
