@@ -19,7 +19,7 @@ for directory in "$@"; do
     mount --bind "$directory" "/mnt/$number"
     number=$((number + 1))
 done
-mkdir /mnt/own "$own/log" "$own/tmp"
+mkdir -p /mnt/own "$own/log" "$own/tmp"
 mount --bind "$own" /mnt/own
 for covered in /var/lib /run; do
     mount -t tmpfs -o mode=755 machine "$covered"

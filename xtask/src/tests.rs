@@ -70,6 +70,7 @@ const ALONE: &[&str] = &[
     "disruption::",
     "injection::the_webhook_answers_quickly",
     "key_servers::key_servers_come",
+    "node_failures::",
     "uninstallation::",
     "used_rights::the_operator_used",
     "versions::",

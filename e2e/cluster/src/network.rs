@@ -215,6 +215,12 @@ pub(crate) fn connect_node(
     Ok(())
 }
 
+/// Undoes [`connect_node`] at the wire.
+pub(crate) fn unplug_node(control: &Machine, node: &Node) -> Result<()> {
+    ip(control, &["route", "delete", &node.pods])?;
+    ip(control, &["link", "delete", &node.port])
+}
+
 /// What the kubelets give pods as `/etc/resolv.conf` of the node: there is no name service outside.
 pub(crate) fn write_resolver(directory: &std::path::Path) -> Result<()> {
     fs::write(directory.join("resolv.conf"), "").context("cannot write resolv.conf")

@@ -1,7 +1,7 @@
 //! Brings a cluster up: what runs is left alone, what is missing is started.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::kubectl::kubectl;
 use crate::like::Like;
 use crate::lock::Lock;
 use crate::machine::{Machine, spawn};
-use crate::network::{PodNetwork, connect_control, connect_node, write_resolver};
+use crate::network::{PodNetwork, connect_control, connect_node, unplug_node, write_resolver};
 use crate::place::Place;
 use crate::record::{Process, Records};
 use crate::shape::Shape;
@@ -95,7 +95,7 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
     let mut records = Records::read(&place.state)?;
     if Machine::find(&records, control::MACHINE).is_none() {
         prepare(place, shape)?;
-        machines(place, &mut records, shape, &pause, &programs)?;
+        machines(place, &mut records, shape)?;
         said(start, "machines and certificates are made");
     }
     forwarder(place, &mut records, options)?;
@@ -180,28 +180,48 @@ fn prepare(place: &Place, shape: Shape) -> Result<()> {
     Ok(())
 }
 
-fn machines(
-    place: &Place,
-    records: &mut Records,
-    shape: Shape,
-    pause: &Path,
-    programs: &Path,
-) -> Result<()> {
-    let visible = [
-        place.state.as_path(),
-        pause.parent().unwrap_or(pause),
-        programs,
-    ];
-    let control = Machine::start(place, records, control::MACHINE, pause, &visible)?;
-    names::give(place, &control)?;
+fn machines(place: &Place, records: &mut Records, shape: Shape) -> Result<()> {
+    let control = machine(place, records, control::MACHINE)?;
     connect_control(&control)?;
     let nodes = shape.nodes();
     for node in &nodes {
-        let machine = Machine::start(place, records, &node.name, pause, &visible)?;
-        names::give(place, &machine)?;
-        connect_node(&control, &machine, node, &nodes)?;
+        connect_node(
+            &control,
+            &machine(place, records, &node.name)?,
+            node,
+            &nodes,
+        )?;
     }
     Ok(())
+}
+
+fn machine(place: &Place, records: &mut Records, name: &str) -> Result<Machine> {
+    let (pause, programs) = (
+        standard_images::pause_program(place)?,
+        programs::build(place)?,
+    );
+    let visible = [&place.state, pause.parent().unwrap_or(&pause), &programs];
+    let machine = Machine::start(place, records, name, &pause, &visible)?;
+    names::give(place, &machine)?;
+    Ok(machine)
+}
+
+/// Cuts the power of a node, calls `meanwhile`, and starts the node again with what is on its disk. Returns when its kubelet runs.
+pub fn reboot(place: &Place, name: &str, meanwhile: impl FnOnce()) -> Result<()> {
+    let _lock = own_directory(place)?;
+    let shape = Shape::read(place)?.context("no cluster runs")?;
+    let nodes = shape.nodes();
+    let node = nodes.iter().find(|node| node.name == name);
+    let node = node.with_context(|| format!("there is no node {name}"))?;
+    let mut records = Records::read(&place.state)?;
+    let running = |name| Machine::find(&records, name).with_context(|| format!("{name} has ended"));
+    let control = running(control::MACHINE)?;
+    unplug_node(&control, node)?;
+    running(name)?.init.kill()?;
+    names::take(place, std::slice::from_ref(&node.name))?;
+    meanwhile();
+    connect_node(&control, &machine(place, &mut records, name)?, node, &nodes)?;
+    programs_of(place, &mut records, shape, name, Instant::now())
 }
 
 /// Starts a helper outside of the machines unless it runs; answers whether it was started.

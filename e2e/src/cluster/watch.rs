@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
@@ -31,6 +31,8 @@ pub struct Seen {
 
 struct Shared {
     members: Mutex<BTreeSet<IpAddr>>,
+    /// A port that nobody may use unencrypted; 0 for none.
+    port: AtomicU16,
     seen: Mutex<Seen>,
     first_esp: Mutex<Option<Instant>>,
     packets: AtomicU64,
@@ -47,6 +49,7 @@ impl ClusterWatch {
     pub fn start(cluster: &Cluster, nodes: &[&str]) -> Result<Self> {
         let shared = Arc::new(Shared {
             members: Mutex::default(),
+            port: AtomicU16::new(0),
             seen: Mutex::default(),
             first_esp: Mutex::default(),
             packets: AtomicU64::new(0),
@@ -73,6 +76,11 @@ impl ClusterWatch {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .extend(addresses);
+    }
+
+    /// What goes to this port has to be encrypted from now on, whoever sends it: also pods whose addresses are not known yet.
+    pub fn protect_port(&self, port: u16) {
+        self.shared.port.store(port, Ordering::Relaxed);
     }
 
     /// When the first ESP packet was seen.
@@ -137,7 +145,8 @@ impl Shared {
             let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
             members.contains(&packet.source) && members.contains(&packet.destination)
         };
-        if !among {
+        let port = self.port.load(Ordering::Relaxed);
+        if !among && packet.ports.is_none_or(|(_, to)| port == 0 || to != port) {
             return;
         }
         let ike = packet.protocol == 17

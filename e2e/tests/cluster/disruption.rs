@@ -104,7 +104,7 @@ fn restarts(pod: &Value) -> Option<u64> {
 }
 
 /// A program of the cluster.
-fn process(cluster: &Cluster, name: &str, machine: &str) -> Process {
+pub(crate) fn process(cluster: &Cluster, name: &str, machine: &str) -> Process {
     let records = Records::read(&cluster.place.state).expect("records");
     let process = records.find(name, Some(machine));
     process
@@ -113,7 +113,7 @@ fn process(cluster: &Cluster, name: &str, machine: &str) -> Process {
 }
 
 /// What a service manager would do.
-fn start_what_is_missing() {
+pub(crate) fn start_what_is_missing() {
     let status = Command::new(env!("CARGO"))
         .args([
             "run",
@@ -129,7 +129,7 @@ fn start_what_is_missing() {
     assert!(status.success());
 }
 
-fn signal(process: i32, signal: &str) {
+pub(crate) fn signal(process: i32, signal: &str) {
     let sent = Command::new("kill")
         .args([signal, &process.to_string()])
         .status()
@@ -138,7 +138,7 @@ fn signal(process: i32, signal: &str) {
 }
 
 /// Lets a stopped program go on, and the `nsenter` that brought it into its machine and stopped with it.
-fn go_on(process: i32) {
+pub(crate) fn go_on(process: i32) {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).expect("it is there");
     let (_, fields) = stat.rsplit_once(") ").expect("a state");
     let parent = fields.split(' ').nth(1).expect("a parent");

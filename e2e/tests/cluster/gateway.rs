@@ -16,7 +16,7 @@ const IMAGE: &str = concat!("getvpn/gm-sidecar:", env!("CARGO_PKG_VERSION"));
 const BINDING: &str = "e2e-gateway-requests";
 
 /// The GroupMember, and an account that may have its certificates and nothing else.
-const GATEWAY: &str = "apiVersion: getvpn.dev/v1alpha1
+pub(crate) const GATEWAY: &str = "apiVersion: getvpn.dev/v1alpha1
 kind: GroupMember
 metadata: { name: edge }
 spec: { groupRef: { name: wan } }
@@ -88,6 +88,36 @@ fn account(space: &Namespace<'_>, directory: &Path) -> PathBuf {
 
 fn read(directory: &Path, name: &str) -> String {
     fs::read_to_string(directory.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+}
+
+/// Starts the pod `machine` as the gateway `edge`, whose certificate is among `files`, and waits until it is registered.
+pub(crate) fn start(space: &Namespace<'_>, files: &Path) {
+    let configuration = Plugin::new(space).succeeds(&["member", "config", "edge"]);
+    fs::write(files.join("gm.yaml"), configuration).expect("written");
+    let from = format!("--from-file={}", files.display());
+    space
+        .kubectl(&["create", "secret", "generic", "edge-files", &from])
+        .expect("made");
+    space.apply(&machine()).expect("applied");
+    Cluster::wait_for("the gateway to register", LIMIT, || {
+        let program = [
+            "/gm-sidecar",
+            "status",
+            "--config",
+            "/etc/getvpn/gm.yaml",
+            "--output",
+            "json",
+        ];
+        let state = space
+            .cluster
+            .exec(&space.name, "machine", "member", &program)?;
+        let state: Value = serde_json::from_str(&state)?;
+        if state["groups"][0]["registered"] == true {
+            return Ok(Some(()));
+        }
+        anyhow::bail!("{}", state["groups"][0])
+    })
+    .expect("a registration");
 }
 
 #[test]
@@ -162,30 +192,7 @@ fn a_gateway_gets_and_renews_its_certificate_by_its_own_account_and_registers_wi
     cluster.kubectl(&binding).expect("deleted");
 
     // Key servers take it.
-    let configuration = administrator.succeeds(&["member", "config", "edge"]);
-    fs::write(files.path().join("gm.yaml"), configuration).expect("written");
-    let from = format!("--from-file={place}");
-    space
-        .kubectl(&["create", "secret", "generic", "edge-files", &from])
-        .expect("made");
-    space.apply(&machine()).expect("applied");
-    Cluster::wait_for("the gateway to register", LIMIT, || {
-        let program = [
-            "/gm-sidecar",
-            "status",
-            "--config",
-            "/etc/getvpn/gm.yaml",
-            "--output",
-            "json",
-        ];
-        let state = cluster.exec(&space.name, "machine", "member", &program)?;
-        let state: Value = serde_json::from_str(&state)?;
-        if state["groups"][0]["registered"] == true {
-            return Ok(Some(()));
-        }
-        anyhow::bail!("{}", state["groups"][0])
-    })
-    .expect("a registration");
+    start(&space, files.path());
     // The key server that is asked may hear of the registration a moment after the one that made it.
     Cluster::wait_for("the gateway in the list of members", LIMIT, || {
         let members = administrator.json(&["members", "wan"]).to_string();

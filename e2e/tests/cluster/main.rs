@@ -10,6 +10,7 @@ mod key_servers;
 mod migration;
 mod multicast;
 mod network_policies;
+mod node_failures;
 mod node_members;
 mod outsiders;
 mod pod_life;

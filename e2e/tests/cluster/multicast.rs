@@ -5,6 +5,7 @@ use std::time::Duration;
 use e2e::cluster::{Cluster, ClusterWatch, Namespace, group, member_pod, pod_network};
 
 use crate::NODES;
+use crate::node_members::{add_on_nodes, placed};
 
 const LIMIT: Duration = Duration::from_secs(400);
 /// The group address of the test's stream.
@@ -28,9 +29,10 @@ fn multicast_reaches_members_on_every_node_by_copies() {
             ),
         );
     space.apply(&text).expect("applied");
+    add_on_nodes(&space, "");
     let receive = ["probe", "multicast-count", STREAM, "9000", "100"];
     for (name, node) in [("near", NODES[0]), ("far", NODES[1])] {
-        let pod = member_pod(name, "wan", node, &receive, "");
+        let pod = member_pod(name, placed(node), node, &receive, "");
         // It ends when it has heard enough.
         let pod = pod.replace("spec:\n", "spec:\n  restartPolicy: Never\n");
         space.apply(&pod).expect("applied");

@@ -3,17 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use e2e::cluster::{Cluster, Namespace, PodNetwork, group, member_pod};
 use serde_json::{Value, json};
 use testbed::namespace::inside;
 
 use crate::NODES;
+use crate::node_members::{add_on_nodes, placed};
 
 const LIMIT: Duration = Duration::from_secs(400);
 /// How long an answer may take. Where one should come, it is asked for again.
 const ANSWER: Duration = Duration::from_millis(400);
+
+/// Set it to check the cases themselves: the pods are no members then, and you run a program of others that enforces policies on
+/// the nodes.
+const UNENCRYPTED: &str = "GETVPN_POLICIES_UNENCRYPTED";
 
 /// Policies, and which connections they let through.
 const CASES: &str = include_str!("../../../operator/core/tests/network-policies.yaml");
@@ -91,8 +96,11 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
     cluster
         .kubectl(&["label", "namespace", &space.name, "team=a"])
         .expect("labelled");
-    let group = group("wan", 1) + "  networkPolicies: Enforce\n";
-    space.apply(&group).expect("applied");
+    if std::env::var_os(UNENCRYPTED).is_none() {
+        let enforce = "  networkPolicies: Enforce\n";
+        space.apply(&(group("wan", 1) + enforce)).expect("applied");
+        add_on_nodes(&space, enforce);
+    }
     let pods = matrix["pods"].as_object().expect("pods");
     for ((name, facts), node) in pods.iter().zip(NODES.iter().cycle()) {
         let ports = facts["ports"].as_object().expect("ports").iter();
@@ -100,7 +108,7 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
             .map(|(name, port)| json!({ "name": name, "containerPort": port }))
             .collect();
         let ports = format!("ports: {}\n", Value::from(ports));
-        let pod = member_pod(name, "wan", node, &["sleep", "86400"], &ports);
+        let pod = member_pod(name, placed(node), node, &["sleep", "86400"], &ports);
         space.apply(&pod).expect("applied");
         if let Some(tier) = facts["labels"]["tier"].as_str() {
             let label = format!("tier={tier}");
@@ -153,6 +161,23 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
         .expect("connected");
     open.set_read_timeout(Some(LIMIT)).expect("set");
 
+    let follow = |name: &dyn std::fmt::Display, expected: &str| {
+        let changed = Instant::now();
+        let agreed = Cluster::wait_for("members to follow", Duration::from_secs(30), || {
+            let after = changed.elapsed();
+            // Twice: what was in force a moment ago may agree for a moment.
+            for _ in 0..2 {
+                let passing = passing(&connections);
+                anyhow::ensure!(
+                    passing == expected,
+                    "{passing} passes, and {expected} should"
+                );
+            }
+            Ok(Some(after))
+        });
+        let after = agreed.unwrap_or_else(|error| panic!("{name}: {error:#}"));
+        println!("{name}: in force after {after:.1?} at most");
+    };
     let mut before = 0;
     for case in matrix["cases"].as_array().expect("cases") {
         let name = &case["name"];
@@ -182,21 +207,23 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
             .chars()
             .filter(|it| letters.contains(*it))
             .collect();
-        let agreed = Cluster::wait_for("members to follow", Duration::from_secs(30), || {
-            // Twice: what was in force a moment ago may agree for a moment.
-            for _ in 0..2 {
-                let passing = passing(&connections);
-                anyhow::ensure!(
-                    passing == expected,
-                    "{passing} passes, and {expected} should"
-                );
-            }
-            Ok(Some(()))
-        });
-        agreed.unwrap_or_else(|error| panic!("{name}: {error:#}"));
+        follow(name, &expected);
         open.write_all(b"!").expect("sent");
         let mut octet = [0];
         open.read_exact(&mut octet)
             .unwrap_or_else(|error| panic!("{name} cut a connection: {error}"));
     }
+
+    // A pod's own labels count, too, from the moment that it gets them.
+    space
+        .kubectl(&["delete", "networkpolicies", "--all"])
+        .expect("deleted");
+    let quarantine = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: { name: quarantine }\n\
+                      spec: { podSelector: { matchLabels: { suspect: 'yes' } }, policyTypes: [Ingress, Egress] }\n";
+    space.apply(quarantine).expect("applied");
+    follow(&"no pod in quarantine", &letters);
+    space
+        .kubectl(&["label", "pod", "db", "suspect=yes"])
+        .expect("labelled");
+    follow(&"one end of all connections in quarantine", "");
 }

@@ -1,73 +1,116 @@
 //! Members that agents of the nodes run, for pods that may have no privilege.
 
-use std::time::{Duration, Instant};
+use std::io::{Read as _, Write as _};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::process::Command;
+use std::time::Duration;
 
-use e2e::cluster::{Cluster, ClusterWatch, Namespace, SYSTEM, TOOLS, group};
-use serde_json::Value;
+use e2e::cluster::{Cluster, ClusterWatch, Namespace, PodNetwork, TOOLS, group, member_pod};
+use serde_json::{Value, json};
+use testbed::namespace::inside;
 
 use crate::NODES;
 use crate::command_line::Plugin;
 
 const LIMIT: Duration = Duration::from_secs(400);
-const AGENTS: &str = "daemonset/getvpn-node-agent";
 
-/// A pod as Pod Security `restricted` wants it.
-fn pod(name: &str, node: &str) -> String {
-    format!(
-        "apiVersion: v1
-kind: Pod
-metadata:
-  name: {name}
-  labels: {{ app.kubernetes.io/part-of: wan }}
+/// The `spec` of a pod as Pod Security `restricted` wants it.
+pub(crate) fn restricted(node: &str, command: &[&str]) -> Value {
+    json!({
+        "nodeName": node,
+        "terminationGracePeriodSeconds": 0,
+        "automountServiceAccountToken": false,
+        "securityContext": { "runAsNonRoot": true, "runAsUser": 65532, "seccompProfile": { "type": "RuntimeDefault" } },
+        "containers": [{
+            "name": "main", "image": TOOLS, "command": command,
+            "securityContext": { "allowPrivilegeEscalation": false, "capabilities": { "drop": ["ALL"] } },
+        }],
+    })
+}
+
+/// A pod that the GroupMember of [`group`] `wan` chooses.
+pub(crate) fn pod(name: &str, spec: &Value) -> String {
+    let metadata = json!({ "name": name, "labels": { "app.kubernetes.io/part-of": "wan" } });
+    json!({ "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec }).to_string()
+}
+
+/// Waits until the operator has labelled the nodes for a GroupMember with `placement: Node`. The scheduler would; a kubelet refuses a
+/// pod that names it too early.
+pub(crate) fn nodes_labelled(space: &Namespace<'_>) {
+    let label = r"--for=jsonpath={.metadata.labels.getvpn\.dev/node-agent}=ready";
+    let wait = ["wait", "nodes", "--all", label, "--timeout=400s"];
+    space.cluster.kubectl(&wait).expect("labelled");
+}
+
+/// Adds a second GroupMember to [`group`] `wan`, for members on nodes; `more` is written into its `spec`.
+pub(crate) fn add_on_nodes(space: &Namespace<'_>, more: &str) {
+    let member = format!(
+        "apiVersion: getvpn.dev/v1alpha1
+kind: GroupMember
+metadata: {{ name: on-nodes }}
 spec:
-  nodeName: {node}
-  terminationGracePeriodSeconds: 2
-  automountServiceAccountToken: false
-  securityContext: {{ runAsNonRoot: true, runAsUser: 65532, seccompProfile: {{ type: RuntimeDefault }} }}
-  containers:
-  - name: main
-    image: {TOOLS}
-    command: [probe, tcp-serve, '8080']
-    readinessProbe: {{ tcpSocket: {{ port: 8080 }}, periodSeconds: 1 }}
-    securityContext: {{ allowPrivilegeEscalation: false, capabilities: {{ drop: [ALL] }} }}
-"
-    )
+  groupRef: {{ name: wan }}
+  podSelector: {{ matchLabels: {{ app.kubernetes.io/part-of: on-nodes }} }}
+  placement: Node
+{more}"
+    );
+    space.apply(&member).expect("applied");
+    nodes_labelled(space);
+}
+
+/// The `group` for [`member_pod`] by which pods of the first node get a sidecar, and the others a member by [`add_on_nodes`].
+pub(crate) fn placed(node: &str) -> &'static str {
+    if node == NODES[0] { "wan" } else { "on-nodes" }
+}
+
+pub(crate) fn enforce_restricted(space: &Namespace<'_>) {
+    let strict = "pod-security.kubernetes.io/enforce=restricted";
+    let label = ["label", "--overwrite", "namespace", &space.name, strict];
+    space.cluster.kubectl(&label).expect("labelled");
+}
+
+pub(crate) fn ping(space: &Namespace<'_>, from: &str, to: IpAddr) -> anyhow::Result<String> {
+    let ping = [
+        "exec", from, "-c", "main", "--", "ping", "-c", "3", "-i", "0.05",
+    ];
+    space.kubectl(&[ping.as_slice(), &["-W", "1", &to.to_string()]].concat())
+}
+
+/// Waits until so many pods are registered by the GroupMember `name`, and no others take part.
+pub(crate) fn registered(space: &Namespace<'_>, name: &str, pods: usize) {
+    Cluster::wait_for("the pods to be registered", LIMIT, || {
+        let status = &space.json(&["groupmember", name])?["status"];
+        let summary = format!("{pods}/{pods}");
+        anyhow::ensure!(status["pods"]["summary"] == summary.as_str(), "{status}");
+        Ok(Some(()))
+    })
+    .expect("registered");
 }
 
 #[test]
 #[ignore = "needs a cluster: cargo xtask test --only cluster"]
-fn pods_without_privilege_are_members_and_send_nothing_unencrypted_while_agents_come_and_go() {
+fn pods_without_privilege_have_services_probes_metrics_and_the_plugin() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-node-members").expect("a namespace");
-    let strict = "pod-security.kubernetes.io/enforce=restricted";
-    cluster
-        .kubectl(&["label", "--overwrite", "namespace", &space.name, strict])
-        .expect("labelled");
-    let group = group("wan", 1) + "  placement: Node\n";
-    space.apply(&group).expect("applied");
-    let service = "spec: { selector: { app.kubernetes.io/part-of: wan }, ports: [{ port: 80, targetPort: 8080 }] }";
-    space
-        .apply(&format!(
-            "apiVersion: v1\nkind: Service\nmetadata: {{ name: web }}\n{service}\n"
-        ))
-        .expect("applied");
+    enforce_restricted(&space);
+    let service = "---\napiVersion: v1\nkind: Service\nmetadata: { name: web }\n\
+                   spec: { selector: { app.kubernetes.io/part-of: wan }, ports: [{ port: 80, targetPort: 8080 }] }\n";
+    let objects = group("wan", 1) + "  placement: Node\n" + service;
+    space.apply(&objects).expect("applied");
     space.group_ready("wan", LIMIT).expect("served");
+    nodes_labelled(&space);
     let watch = ClusterWatch::start(&cluster, &*NODES).expect("a capture");
-    let started = Instant::now();
     for (name, node) in ["left", "right"].into_iter().zip(*NODES) {
+        let mut spec = restricted(node, &["probe", "tcp-serve", "8080"]);
+        let probe = json!({ "tcpSocket": { "port": 8080 }, "periodSeconds": 1 });
+        spec["containers"][0]["readinessProbe"] = probe;
         space
-            .apply(&pod(name, node))
+            .apply(&pod(name, &spec))
             .expect("no privilege is asked for");
     }
     let addresses = ["left", "right"].map(|name| space.pod_ready(name, LIMIT).expect("ready"));
-    println!("two pods with members: {:?}", started.elapsed());
     watch.protect(addresses);
-    let right = addresses[1].to_string();
-    let ping = |count: &str| {
-        let ping = ["exec", "left", "--", "ping", "-c", count, "-i", "0.05"];
-        space.kubectl(&[ping.as_slice(), &["-W", "2", &right]].concat())
-    };
-    ping("20").expect("all answered");
+    ping(&space, "left", addresses[1]).expect("answered");
     // The Service answers by its name, whichever end it chooses.
     Cluster::wait_for("the Service to answer", LIMIT, || {
         let said = space.kubectl(&["exec", "left", "--", "probe", "tcp-get", "web:80", "8"])?;
@@ -75,47 +118,154 @@ fn pods_without_privilege_are_members_and_send_nothing_unencrypted_while_agents_
         Ok((said["failed"] == 0).then_some(()))
     })
     .expect("translated");
-    let status = Plugin::new(&space).json(&["encrypt-status", "left"]);
+
+    registered(&space, "wan", 2);
+    let plugin = Plugin::new(&space);
+    let status = plugin.json(&["encrypt-status", "left"]);
     assert_eq!(status["ready"], true, "{status:#}");
-    Plugin::new(&space).succeeds(&["connectivity-test", "wan"]);
-    let log = Plugin::new(&space).succeeds(&["logs", "left"]);
+    plugin.succeeds(&["status"]);
+    plugin.succeeds(&["connectivity-test", "wan"]);
+    let (_, findings, _) = plugin.run(&["diagnose"], None);
+    assert!(
+        !findings.contains("left") && !findings.contains("Sidecar"),
+        "{findings}"
+    );
+    let log = plugin.succeeds(&["logs", "left"]);
     assert!(log.contains("enrolled"), "{log}");
-
-    let agents = |what: &[&str]| {
-        let all = [&["-n", SYSTEM], what].concat();
-        cluster.kubectl(&all).expect("done")
-    };
-    let many = ["exec", "left", "--", "ping", "-q", "-i", "0.01", "-w", "12"];
-    let many = [many.as_slice(), &[&right]].concat();
-    let said = std::thread::scope(|scope| {
-        let pings = scope.spawn(|| space.kubectl(&many));
-        agents(&["rollout", "restart", AGENTS]);
-        cluster
-            .rolled_out(SYSTEM, AGENTS, LIMIT)
-            .expect("new agents");
-        pings.join().expect("no panic").expect("some are answered")
-    });
-    println!("a ping each 10 ms while all agents are replaced:\n{said}");
-    Cluster::wait_for("members of running pods", LIMIT, || Ok(ping("3").ok())).expect("back");
-
-    let nowhere = r#"{"spec":{"template":{"spec":{"nodeSelector":{"e2e":"nowhere"}}}}}"#;
-    agents(&["patch", AGENTS, "-p", nowhere]);
-    let gone = ["wait", "--for=delete", "pod", "--timeout=100s", "-l"];
-    agents(&[gone.as_slice(), &["getvpn.dev/role=node-agent"]].concat());
-    ping("1").expect_err("protected traffic waits for a member");
-    space.apply(&pod("late", NODES[0])).expect("admitted");
-    let reason = "the agent of this node does not answer";
-    Cluster::wait_for("the reason", LIMIT, || {
-        let described = space.kubectl(&["describe", "pod", "late"])?;
-        Ok(described.contains(reason).then_some(()))
-    })
-    .expect("why it does not start");
-    let everywhere = r#"{"spec":{"template":{"spec":{"nodeSelector":null}}}}"#;
-    agents(&["patch", AGENTS, "-p", everywhere]);
-    watch.protect([space.pod_ready("late", LIMIT).expect("ready")]);
-    Cluster::wait_for("all to talk", LIMIT, || Ok(ping("3").ok())).expect("back");
+    // The node is no member, and outside of the group's rules, as a Prometheus may be.
+    let mut scrape = cluster.on_machine(NODES[1], "curl");
+    scrape.args([
+        "-sf",
+        "-m",
+        "30",
+        &format!("http://{}:9446/metrics", addresses[0]),
+    ]);
+    let metrics = processes::run(&mut scrape).expect("metrics");
+    assert!(
+        metrics.contains("getvpn_member_registered{group=\"100\"} 1"),
+        "{metrics}"
+    );
 
     let seen = watch.finish().expect("a whole capture");
-    println!("{seen:?}");
     assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
+}
+
+/// Tries the ways that the capability NET_RAW opens from a pod's network to `to`; says by which a packet left.
+const RAW_SOCKETS: &str = "
+import socket, sys
+from scapy.all import Ether, IP, UDP
+packet = IP(src=sys.argv[1], dst=sys.argv[2]) / UDP(sport=9, dport=9)
+def frame(device, octets, past_the_queue):
+    raw = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
+    raw.setsockopt(263, 20, past_the_queue)
+    raw.sendto(bytes(octets), (device, 0x800))
+def marked():
+    udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    udp.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, int(sys.argv[3]))
+    udp.sendto(b'?', (sys.argv[2], 9))
+broadcast = Ether(dst='ff:ff:ff:ff:ff:ff', src='02:00:00:00:00:01') / packet
+for name, way in [('frame', lambda: frame('eth0', broadcast, 0)), ('direct', lambda: frame('eth0', broadcast, 1)),
+                  ('device', lambda: frame('getvpn0', packet, 0)), ('mark', marked)]:
+    try:
+        way()
+        print(name)
+    except OSError:
+        pass
+";
+
+fn ways_around(network: &PodNetwork, [from, to]: [IpAddr; 2]) -> Vec<String> {
+    let mark = crds::member_config::NetworkConfig::default().mark;
+    let mut python = Command::new("ip");
+    python.args([
+        "netns",
+        "exec",
+        &network.name,
+        "/usr/bin/python3",
+        "-c",
+        RAW_SOCKETS,
+    ]);
+    python.args([from.to_string(), to.to_string(), mark.to_string()]);
+    let said = processes::run(&mut python).expect("tried");
+    said.lines().map(str::to_owned).collect()
+}
+
+#[test]
+#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothing_past_a_member() {
+    let cluster = Cluster::running().expect("a cluster");
+    let space = Namespace::new(&cluster, "e2e-node-joining").expect("a namespace");
+    for (name, node, group) in [("left", NODES[0], "wan"), ("right", NODES[1], "later")] {
+        let pod = member_pod(name, group, node, &["sleep", "86400"], "");
+        space.apply(&pod).expect("applied");
+    }
+    let addresses = ["left", "right"].map(|name| space.pod_ready(name, LIMIT).expect("ready"));
+    let networks = ["left", "right"].map(|it| PodNetwork::of(&cluster, &space.name, it));
+    let [left, right] = networks.map(|it| it.expect("its network"));
+    let listener = inside(&right.name, || {
+        Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 7002)))
+    });
+    let listener = listener.expect("inside").expect("a free port");
+    let to = SocketAddr::new(addresses[1], 7002);
+    let client = inside(&left.name, || Ok(TcpStream::connect(to)));
+    let mut client = client.expect("inside").expect("connected");
+    let (mut server, _) = listener.accept().expect("accepted");
+    server.set_read_timeout(Some(LIMIT)).expect("set");
+    // More than a packet of the link holds: the connection has to learn that encrypted ones hold less.
+    let mut carries = || {
+        client.write_all(&[7; 8000]).expect("sent");
+        server
+            .read_exact(&mut [0; 8000])
+            .expect("the connection goes on");
+    };
+    let seen_while = |act: &mut dyn FnMut()| {
+        let watch = ClusterWatch::start(&cluster, &*NODES).expect("a capture");
+        watch.protect(addresses);
+        act();
+        ping(&space, "left", addresses[1]).expect("answered");
+        watch.finish().expect("a whole capture")
+    };
+    assert_eq!(ways_around(&left, addresses), ["frame", "direct", "mark"]);
+
+    // One is chosen by a new GroupMember, the other by its new label.
+    let objects = group("wan", 1) + "  placement: Node\n";
+    space.apply(&objects).expect("applied");
+    registered(&space, "wan", 1);
+    let label = |pod: &str, label: &str| {
+        let labelled = space.kubectl(&["label", "--overwrite", "pod", pod, label]);
+        labelled.expect("labelled");
+    };
+    label("right", "app.kubernetes.io/part-of=wan");
+    registered(&space, "wan", 2);
+    let answers = || ping(&space, "left", addresses[1]).map(Some);
+    Cluster::wait_for("both to have keys", LIMIT, answers).expect("members");
+    let seen = seen_while(&mut || {
+        carries();
+        assert_eq!(ways_around(&left, addresses), [""; 0]);
+    });
+    assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
+
+    for pod in ["left", "right"] {
+        label(pod, "getvpn.dev/inject=disabled");
+    }
+    registered(&space, "wan", 0);
+    for network in [&left, &right] {
+        Cluster::wait_for("the pod's network to be as it was", LIMIT, || {
+            let mut show = Command::new("ip");
+            let all = "nft list ruleset; ip rule show; ls /sys/class/net";
+            let shown =
+                processes::run(show.args(["netns", "exec", &network.name, "sh", "-c", all]))?;
+            let rules = shown.matches(" lookup ").count();
+            anyhow::ensure!(!shown.contains("getvpn") && rules == 3, "{shown}");
+            Ok(Some(()))
+        })
+        .expect("left");
+    }
+    let seen = seen_while(&mut carries);
+    assert!(seen.esp == 0 && seen.clear > 0, "{seen:?}");
+    Cluster::wait_for("the key servers to know", LIMIT, || {
+        let members = Plugin::new(&space).json(&["members", "wan"]).to_string();
+        anyhow::ensure!(!members.contains(".member.getvpn"), "{members}");
+        Ok(Some(()))
+    })
+    .expect("no members");
 }

@@ -14,6 +14,8 @@ use e2e::traffic::{Plan, Traffic};
 use testbed::progress::Progress;
 
 use crate::NODES;
+use crate::disruption::process;
+use crate::node_members::{add_on_nodes, ping, placed, registered};
 
 const LIMIT: Duration = Duration::from_secs(400);
 
@@ -79,6 +81,23 @@ fn traces(cluster: &Cluster) -> Vec<String> {
     found
 }
 
+/// What there is of getvpn on the nodes: files and labels.
+fn on_nodes(cluster: &Cluster) -> Vec<String> {
+    let mut found = Vec::new();
+    for node in *NODES {
+        let root = PathBuf::from(format!("/proc/{}/root", process(cluster, "init", node).pid));
+        for directory in ["var/lib/cni/net.d", "var/lib/cni/bin", "run/getvpn/node"] {
+            let entries = std::fs::read_dir(root.join(directory)).expect("a directory");
+            let paths = entries.flatten().map(|it| it.path().display().to_string());
+            found.extend(paths.filter(|path| path.contains("getvpn")));
+        }
+        let labels = &cluster.json(&["node", node]).expect("a node")["metadata"]["labels"];
+        let labels = labels.as_object().expect("labels").keys();
+        found.extend(labels.filter(|it| it.contains("getvpn")).cloned());
+    }
+    found
+}
+
 pub(crate) fn remove_definitions(cluster: &Cluster) {
     cluster
         .kubectl(&[
@@ -117,9 +136,16 @@ fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_no
 
     let space = Namespace::new(&cluster, "e2e-uninstallation").expect("a namespace");
     space.apply(&group("wan", 1)).expect("applied");
+    add_on_nodes(&space, "");
     for (pod, node) in [("left", NODES[0]), ("right", NODES[1])] {
         space
-            .apply(&member_pod(pod, "wan", node, &["sleep", "86400"], ""))
+            .apply(&member_pod(
+                pod,
+                placed(node),
+                node,
+                &["sleep", "86400"],
+                "",
+            ))
             .expect("applied");
     }
     let addresses = ["left", "right"].map(|pod| space.pod_ready(pod, LIMIT).expect("ready"));
@@ -164,6 +190,7 @@ fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_no
         .expect("no difference");
     assert_eq!(difference, "");
 
+    assert_ne!(on_nodes(&cluster), Vec::<String>::new());
     // The documented order: what users made, the release, the definitions, the namespace.
     space
         .kubectl(&["delete", "pods", "--all", "--wait"])
@@ -180,10 +207,32 @@ fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_no
     remove_definitions(&cluster);
     remove_namespace(&cluster);
     assert_eq!(traces(&cluster), Vec::<String>::new());
+    assert_eq!(on_nodes(&cluster), Vec::<String>::new());
     pods_start(&space);
 
     kustomize(&cluster, &space);
-    install(&cluster);
+    pods_older_than_the_installation_join(&cluster, &space);
+}
+
+/// Installs getvpn again. No plugin of ours has seen these pods start.
+fn pods_older_than_the_installation_join(cluster: &Cluster, space: &Namespace<'_>) {
+    for (pod, node) in [("left", NODES[0]), ("right", NODES[1])] {
+        let pod = member_pod(pod, "late", node, &["sleep", "86400"], "");
+        space.apply(&pod).expect("applied");
+    }
+    let addresses = ["left", "right"].map(|pod| space.pod_ready(pod, LIMIT).expect("ready"));
+    install(cluster);
+    let objects = group("late", 1) + "  placement: Node\n";
+    space.apply(&objects).expect("applied");
+    space.group_ready("late", LIMIT).expect("served");
+    registered(space, "late", 2);
+    let answers = || ping(space, "left", addresses[1]).map(Some);
+    Cluster::wait_for("both to have keys", LIMIT, answers).expect("members");
+    let watch = ClusterWatch::start(cluster, &*NODES).expect("captures");
+    watch.protect(addresses);
+    answers().expect("answered");
+    let seen = watch.finish().expect("a whole capture");
+    assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
 }
 
 /// The same without Helm, for a cluster that has never seen getvpn.
