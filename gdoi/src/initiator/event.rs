@@ -1,7 +1,7 @@
 //! What the initiator tells its owner.
 
 use crate::registration::Registration;
-use crate::wire::{ExchangeType, GroupPolicy, NotifyType, WireError};
+use crate::wire::{ExchangeType, GroupPolicy, NotifyType, Traffic, WireError};
 
 /// Something the owner of the initiator has to know or decide.
 #[derive(Debug)]
@@ -32,9 +32,9 @@ pub enum InitiatorError {
         /// What somebody notified us of meanwhile. Nothing proves who it was.
         notified: Option<NotifyType>,
     },
-    /// The policy cannot be used.
+    /// The policy cannot be used. With it comes what it wants protected all the same.
     #[error("the policy of the group cannot be used: {0}")]
-    Policy(#[source] WireError),
+    Policy(#[source] WireError, Vec<Traffic>),
     /// The keys do not fit the policy, or cannot be read.
     #[error("the keys of the group cannot be used: {0}")]
     Keys(String),

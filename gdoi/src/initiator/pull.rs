@@ -14,7 +14,7 @@ use crate::phase1::{self, NONCE_LENGTH};
 use crate::registration::Registration;
 use crate::wire::{
     Chain, ExchangeType, GroupAssociatedPolicy, GroupPolicy, Header, KeyDownload, PayloadType,
-    Payloads, WireError,
+    Payloads, Traffic, WireError,
 };
 
 /// One registration.
@@ -181,7 +181,7 @@ impl Initiator {
         pull.iv = opened.next_iv;
         let result = if pull.step == Step::Asked {
             pull.read_policy(&payloads)
-                .map_err(InitiatorError::Policy)
+                .map_err(|error| InitiatorError::Policy(error, Traffic::named_in(&payloads)))
                 .map(|()| {
                     let policy = Box::new(pull.policy.clone());
                     pull.step = Step::Offered;

@@ -9,7 +9,7 @@ use gikev2::wire::{Identification, RekeySpi};
 use super::{Kek, PushError};
 use crate::crypto::{HashAlgorithm, VerifyingKey};
 use crate::registration::Registration;
-use crate::wire::{Header, KekKeys, KekPolicy};
+use crate::wire::{Header, KekKeys, KekPolicy, Traffic};
 
 pub use message::{Accepted, Deletes, Received};
 
@@ -25,7 +25,13 @@ pub struct Receiver {
     keks: Vec<Held>,
     /// Who acknowledges.
     identity: Identification,
+    /// What the last authentic message that was refused wants protected.
+    refused: Vec<Traffic>,
 }
+
+/// How far the rekeys of a group have come, as a member knows it: the newest KEK, and the number of its last message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Position(RekeySpi, Option<u32>);
 
 /// One KEK, and how far its messages have come.
 struct Held {
@@ -87,6 +93,7 @@ impl Receiver {
         let mut receiver = Self {
             keks: Vec::new(),
             identity: Identification::address(registration.address),
+            refused: Vec::new(),
         };
         receiver.handle_registration(now, registration)?;
         Ok((!receiver.keks.is_empty()).then_some(receiver))
@@ -118,6 +125,39 @@ impl Receiver {
         self.identity = Identification::address(registration.address);
         self.install(held);
         Ok(())
+    }
+
+    /// How far the rekeys have come; `None` without any KEK.
+    pub fn progress(&self) -> Option<Position> {
+        let newest = self.keks.last()?;
+        Some(Position(newest.kek.spi, newest.last))
+    }
+
+    /// Whether the KEK of `registration` is held here, with the same key.
+    pub fn knows(&self, registration: &Registration) -> bool {
+        self.held_for(registration).is_some()
+    }
+
+    /// Whether more arrived here than `registration` knows of: a message under its KEK, or a successor of that. When
+    /// [`Self::progress`] has changed since the registration was asked for, a rekey has overtaken the answer; else the key
+    /// server went back.
+    pub fn is_ahead_of(&self, registration: &Registration) -> bool {
+        let newest = self.keks.last().map(|held| held.kek.spi);
+        self.held_for(registration).is_some_and(|held| {
+            held.deleted || newest != Some(held.kek.spi) || held.last > registration.sequence
+        })
+    }
+
+    fn held_for(&self, registration: &Registration) -> Option<&Held> {
+        let keys = registration.keys.kek.as_ref()?;
+        let held = self.keks.get(self.position(keys.spi)?)?;
+        held.kek.matches(&keys.iv_and_key).then_some(held)
+    }
+
+    /// What a message wants protected that [`Self::handle`] has just refused as [`PushError::Unreadable`] or
+    /// [`PushError::Content`]: it may not leave unencrypted.
+    pub fn take_refused_traffic(&mut self) -> Vec<Traffic> {
+        std::mem::take(&mut self.refused)
     }
 
     fn position(&self, spi: RekeySpi) -> Option<usize> {

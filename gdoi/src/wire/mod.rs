@@ -16,6 +16,7 @@ mod payload;
 mod proposal;
 mod registry;
 mod tek_policy;
+mod traffic;
 mod writer;
 
 pub use delete::Delete;
@@ -30,4 +31,5 @@ pub use payload::{Chain, End, Payload, Payloads};
 pub use proposal::{DOI_GROUP, PROTOCOL_ISAKMP, Phase1Offer, Phase1Proposal};
 pub use registry::{ExchangeType, NotifyType, PayloadType};
 pub use tek_policy::{AddressPreservation, Direction, Encapsulation, EspTransform, TekPolicy};
+pub use traffic::Traffic;
 pub use writer::Writer;

@@ -10,7 +10,7 @@ use crate::group_keys::{self, Extent};
 use crate::push::{PushError, SIGNED, acknowledgement};
 use crate::wire::{
     Delete, End, ExchangeType, GroupPolicy, HEADER_LENGTH, Header, KeyDownload, PayloadType,
-    Payloads,
+    Payloads, Traffic,
 };
 
 /// What a datagram was.
@@ -88,7 +88,8 @@ impl Receiver {
         let number = held.verify(&header, message.len(), &payloads)?;
         // Whatever else is wrong with it: the message is authentic, and its number used.
         held.last = Some(number);
-        let content = self.read(now, index, &payloads)?;
+        let content = self.read(now, index, &payloads);
+        let content = content.inspect_err(|_| self.refused = Traffic::named_in(&payloads))?;
         Ok(Received::Accepted(Box::new(
             self.apply(now, index, number, message, content),
         )))

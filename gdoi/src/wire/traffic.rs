@@ -1,0 +1,139 @@
+//! The traffic that a policy wants protected, read also where the rest of it cannot be: a member that refuses the policy
+//! must still know what may not leave unencrypted.
+
+use gikev2::wire::AddressRange;
+
+use super::endpoint::Endpoint;
+use super::payload::{End, Payload, Payloads};
+use super::registry::PayloadType;
+use super::tek_policy::TekPolicy;
+
+/// Protocol-IDs of ESP and AH, whose SA TEK payloads begin alike (RFC 6407 §5.5).
+const IPSEC: [u8; 2] = [1, 2];
+
+/// What one SA TEK payload names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Traffic {
+    /// IP protocol; 0 is any.
+    pub protocol: u8,
+    /// Its source.
+    pub source: Endpoint,
+    /// Its destination.
+    pub destination: Endpoint,
+}
+
+impl From<&TekPolicy> for Traffic {
+    fn from(policy: &TekPolicy) -> Self {
+        Self {
+            protocol: policy.protocol,
+            source: policy.source,
+            destination: policy.destination,
+        }
+    }
+}
+
+impl Traffic {
+    /// What the SA payloads of an authentic message name. Where that cannot be read it may be anything: then it is all
+    /// traffic of both IP versions.
+    pub fn named_in(payloads: &Payloads<'_>) -> Vec<Self> {
+        let policies = payloads
+            .iter()
+            .filter(|payload| payload.payload_type == PayloadType::SECURITY_ASSOCIATION);
+        let named: Option<Vec<Vec<Self>>> = policies.map(Self::of_policy).collect();
+        named.map_or_else(Self::everything, |named| named.concat())
+    }
+
+    fn everything() -> Vec<Self> {
+        let all = |addresses| {
+            let anywhere = Endpoint { addresses, port: 0 };
+            Self {
+                protocol: 0,
+                source: anywhere,
+                destination: anywhere,
+            }
+        };
+        vec![all(AddressRange::ANY_V4), all(AddressRange::ANY_V6)]
+    }
+
+    fn of_policy(payload: &Payload<'_>) -> Option<Vec<Self>> {
+        let mut reader = payload.reader();
+        reader.take("DOI and situation", 8).ok()?;
+        let first = u8::try_from(reader.u16("first inner payload").ok()?).ok()?;
+        reader.u16("SA reserved").ok()?;
+        let inner = Payloads::parse(PayloadType(first), reader.take_rest(), 0, End::Exact).ok()?;
+        let teks = inner
+            .iter()
+            .filter(|payload| payload.payload_type == PayloadType::TEK_POLICY);
+        teks.map(Self::of_tek).collect()
+    }
+
+    fn of_tek(payload: &Payload<'_>) -> Option<Self> {
+        let mut reader = payload.reader();
+        let protocol_id = reader.u8("SA TEK protocol-ID").ok()?;
+        IPSEC.contains(&protocol_id).then_some(())?;
+        Some(Self {
+            protocol: reader.u8("protocol of the traffic").ok()?,
+            source: Endpoint::parse(&mut reader, "source").ok()?,
+            destination: Endpoint::parse(&mut reader, "destination").ok()?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::wire::Chain;
+
+    /// From 10.1.0.0 with this mask to 10.2.0.9, UDP port 53, by 3DES.
+    fn tek(protocol_id: u8, mask: [u8; 4]) -> Vec<u8> {
+        let source = [&[4, 0, 0, 8, 10, 1, 0, 0][..], &mask].concat();
+        let destination = [1, 0, 53, 4, 10, 2, 0, 9];
+        let rest = [3, 0, 0, 1, 0];
+        [&[protocol_id, 17][..], &source, &destination, &rest].concat()
+    }
+
+    fn named_by(policy: &[u8]) -> Vec<Traffic> {
+        let mut chain = Chain::new();
+        let pushed = chain.push_octets(PayloadType::SECURITY_ASSOCIATION, policy);
+        pushed.expect("it fits");
+        let payloads = Payloads::parse(chain.first(), chain.octets(), 0, End::Exact);
+        Traffic::named_in(&payloads.expect("one payload"))
+    }
+
+    fn named(teks: &[Vec<u8>]) -> Vec<Traffic> {
+        let mut inner = Chain::new();
+        for tek in teks {
+            let pushed = inner.push_octets(PayloadType::TEK_POLICY, tek);
+            pushed.expect("it fits");
+        }
+        named_by(&[&[0, 0, 0, 2, 0, 0, 0, 0, 0, 16, 0, 0], inner.octets()].concat())
+    }
+
+    #[test]
+    fn traffic_is_read_whatever_protects_it_and_is_everything_where_it_cannot_be() {
+        let mask = [255, 255, 0, 0];
+        let network = AddressRange::V4([10, 1, 0, 0].into(), [10, 1, 255, 255].into());
+        let expected = Traffic {
+            protocol: 17,
+            source: Endpoint {
+                addresses: network,
+                port: 0,
+            },
+            destination: Endpoint::single([10, 2, 0, 9].into(), 53),
+        };
+        assert_eq!(named(&[tek(1, mask), tek(2, mask)]), [expected; 2]);
+        for unreadable in [tek(3, mask), tek(1, [255, 0, 255, 0]), vec![1]] {
+            assert_eq!(named(&[tek(1, mask), unreadable]), Traffic::everything());
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn no_octets_panic_and_a_tek_always_names_something(octets in prop::collection::vec(0..20_u8, 0..60)) {
+            named_by(&octets);
+            prop_assert!(!named(&[octets]).is_empty());
+        }
+    }
+}
