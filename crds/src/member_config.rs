@@ -6,7 +6,7 @@ mod check;
 mod flow;
 pub mod network_policies;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -38,7 +38,7 @@ pub struct MemberConfig {
     /// HTTP endpoint for probes and Prometheus.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<MetricsConfig>,
-    /// How this member names itself to key servers.
+    /// How this member names itself to key servers that speak G-IKEv2.
     pub identity: IdentityConfig,
     /// Largest encrypted packet in octets; 0 learns it from the protected interfaces.
     #[serde(default)]
@@ -182,13 +182,23 @@ pub struct GroupConfig {
     /// The group identification number.
     #[serde(rename = "groupID")]
     pub group_id: u32,
+    /// What the key servers speak. The member never tries the other protocol.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub protocol: KeyProtocol,
+    /// With GDOI: the address that names the group, where its key servers know it by no number. `groupID` then names it
+    /// on this member only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group_address: Option<Ipv4Addr>,
     /// Key servers as `address:port`, the preferred one first, 1–8. An address that several key servers share, such as that
     /// of a Service, is named with port 4500: then a whole registration stays with one of them.
     pub key_servers: Vec<SocketAddr>,
-    /// How this member names itself to these key servers, if not by its `identity` in all groups.
+    /// How this member names itself to these key servers, if not by its `identity` in all groups; with GDOI, if not by its
+    /// address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<IdentityConfig>,
-    /// Who may be a key server of this group; a leading `*.` of an FQDN matches any host below.
+    /// Who may be a key server of this group; a leading `*.` of an FQDN matches any host below. With GDOI a key server may
+    /// always name itself by its address, and names are exact.
+    #[serde(default)]
     pub key_server_identities: Vec<IdentityConfig>,
     /// How member and key server prove who they are.
     pub authentication: AuthenticationConfig,
@@ -214,6 +224,28 @@ pub struct GroupConfig {
     /// from every source.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rekey_sources: Vec<IpAddr>,
+}
+
+/// The protocol by which a member gets the keys of a group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum KeyProtocol {
+    /// RFC 9838.
+    #[default]
+    #[serde(rename = "G-IKEv2")]
+    GIkev2,
+    /// RFC 6407, which most routers speak.
+    #[serde(rename = "GDOI")]
+    Gdoi,
+}
+
+impl KeyProtocol {
+    /// The word for it, in documents, status and logs.
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::GIkev2 => "G-IKEv2",
+            Self::Gdoi => "GDOI",
+        }
+    }
 }
 
 /// When a registration goes over to UDP port 4500.

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 pub use crds::identity::CertificateFiles;
 pub use crds::member_config::{
-    AuthenticationConfig, FailureMode, GroupConfig, IdentityConfig, IdentityKind, LocalBypass,
-    MemberDirection, NatTraversal, NetworkConfig,
+    AuthenticationConfig, FailureMode, GroupConfig, IdentityConfig, IdentityKind, KeyProtocol,
+    LocalBypass, MemberDirection, NatTraversal, NetworkConfig,
 };
 use crds::member_config::{Complaint, MemberConfig};
 use gikev2::exchange::proposal::{IkeProposal, UnknownProposal};

@@ -11,12 +11,13 @@ use gikev2::exchange::authentication::{CertificateCredentials, Credentials};
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::initiator::NatTraversal;
 use gikev2::wire::{IdType, Identification};
-use gm_core::member::{GroupSettings, Timing};
+use gm_core::member::{GdoiNames, GroupSettings, Protocol, Timing};
 use runtime::{pem, text};
 use zeroize::Zeroizing;
 
 use crate::config::{
-    self, CertificateFiles, Config, GroupConfig, IdentityConfig, IdentityKind, proposals, selectors,
+    self, CertificateFiles, Config, GroupConfig, IdentityConfig, IdentityKind, KeyProtocol,
+    proposals, selectors,
 };
 
 /// Fewest octets of a pre-shared key.
@@ -100,6 +101,7 @@ fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Crede
     };
     Ok(GroupSettings {
         group_id: group.group_id,
+        protocol: protocol(group),
         key_servers: group.key_servers.clone(),
         identity,
         key_server_identities: group.key_server_identities.iter().map(pattern).collect(),
@@ -116,6 +118,24 @@ fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Crede
         queues: config.queues(),
         timing: Timing::default(),
     })
+}
+
+fn protocol(group: &GroupConfig) -> Protocol {
+    match group.protocol {
+        KeyProtocol::GIkev2 => Protocol::GIkev2,
+        KeyProtocol::Gdoi => Protocol::Gdoi(GdoiNames {
+            group: match group.group_address {
+                Some(address) => Identification::address(address.into()),
+                None => Identification::group(group.group_id),
+            },
+            member: group.identity.as_ref().map(identification),
+            key_servers: group
+                .key_server_identities
+                .iter()
+                .map(identification)
+                .collect(),
+        }),
+    }
 }
 
 fn id_type(kind: IdentityKind) -> IdType {

@@ -17,6 +17,7 @@ pub(crate) fn of(event: &MemberEventKind) -> &'static Message {
         MemberEventKind::RekeyRefused { .. } => &REKEY_REFUSED,
         MemberEventKind::Excluded => &EXCLUDED,
         MemberEventKind::PolicyUnusable { .. } => &POLICY_UNUSABLE,
+        MemberEventKind::AttributesIgnored { .. } => &ATTRIBUTES_IGNORED,
         MemberEventKind::VolumeNearlyUsed { .. } => &VOLUME_NEARLY_USED,
         MemberEventKind::KeysExpired => &KEYS_EXPIRED,
         MemberEventKind::Left => &LEFT,
@@ -28,7 +29,7 @@ runtime::messages! {
         code: "registration_started",
         severity: Info,
         text: "registering",
-        advice: "`key_server` says where, `reason` why.",
+        advice: "`key_server` says where, `reason` why, `protocol` how.",
         cisco: "`cgmGdoiGmRegister`, `GM_REGSTER`",
         kubernetes: "",
     }
@@ -107,9 +108,19 @@ runtime::messages! {
         code: "policy_unusable",
         severity: Error,
         text: "the group's policy cannot be used by this member",
-        advice: "`cause` says why. Is the member older than the key servers?",
+        advice: "`cause` says why. Is the member older than the key servers? For GDOI see [what the group must \
+                 use](../how-to/gdoi-key-servers.md#what-the-group-must-use).",
         cisco: "`GM_REJECTING_SA_PAYLOAD`",
         kubernetes: "condition `Registered` of the GroupMember, Event `NotRegistered` of the pod",
+    }
+    ATTRIBUTES_IGNORED {
+        code: "attributes_ignored",
+        severity: Info,
+        text: "private attributes of the rekey policy are ignored",
+        advice: "A GDOI key server sent the attributes `numbers`. If it removes the member for not acknowledging rekeys, have it \
+                 ask for the acknowledgements of RFC 8263.",
+        cisco: "",
+        kubernetes: "",
     }
     VOLUME_NEARLY_USED {
         code: "volume_nearly_used",

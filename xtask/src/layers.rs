@@ -20,7 +20,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("runtime", &[]),
     ("e2e-cluster", &["processes"]),
     ("gdoi", &["gikev2"]),
-    ("gm-core", &["crds", "gikev2"]),
+    ("gm-core", &["crds", "gdoi", "gikev2"]),
     ("keyserver-core", &["crds", "gdoi", "gikev2"]),
     ("operator-core", &["crds"]),
     ("gm-sidecar", &["crds", "gikev2", "gm-core", "runtime"]),

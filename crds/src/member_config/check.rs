@@ -4,7 +4,8 @@ use std::fmt;
 use std::net::IpAddr;
 
 use super::{
-    FailureMode, FlowEntry, GroupConfig, IdentityConfig, IdentityKind, MemberConfig, NetworkConfig,
+    FailureMode, FlowEntry, GroupConfig, IdentityConfig, IdentityKind, KeyProtocol, MemberConfig,
+    NatTraversal, NetworkConfig,
 };
 
 /// The highest number a group may have.
@@ -128,7 +129,67 @@ impl NetworkConfig {
 }
 
 impl GroupConfig {
+    fn check_for_gikev2(&self, field: &str) -> Result<(), Complaint> {
+        if self.group_address.is_some() {
+            return Err(Complaint::new(
+                format!("{field}.groupAddress"),
+                "is for `protocol: GDOI`; G-IKEv2 names a group by `groupID`",
+            ));
+        }
+        if self.key_server_identities.is_empty() {
+            return Err(Complaint::new(
+                format!("{field}.keyServerIdentities"),
+                "say who may be a key server, for example {type: FQDN, value: \"*.keyserver.getvpn\"}",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Nothing is passed over in silence: what is written must take effect.
+    fn check_for_gdoi(&self, field: &str) -> Result<(), Complaint> {
+        let refuse = |name: &str, problem: &str| {
+            Err(Complaint::new(
+                format!("{field}.{name}"),
+                format!("with `protocol: GDOI`, {problem}"),
+            ))
+        };
+        if self.authentication.certificate.is_some() {
+            return refuse(
+                "authentication",
+                "a member has no certificate; give preSharedKeyFile",
+            );
+        }
+        let identity = self.identity.as_ref();
+        if identity.is_some_and(|identity| identity.kind == IdentityKind::DistinguishedName) {
+            return refuse(
+                "identity.type",
+                "write FQDN or KeyID, or remove `identity` to go by the member's address",
+            );
+        }
+        let mut names = self.key_server_identities.iter();
+        if let Some(index) = names.position(|name| name.value.starts_with("*.")) {
+            return refuse(
+                &format!("keyServerIdentities[{index}].value"),
+                "names are exact; write that of each key server, or none if they go by their addresses",
+            );
+        }
+        if self.proposals.is_some() {
+            return refuse(
+                "proposals",
+                "the key server chooses among all that the member has; remove the field",
+            );
+        }
+        if self.nat_traversal != NatTraversal::Auto {
+            return refuse("natTraversal", "this has no effect; remove the field");
+        }
+        Ok(())
+    }
+
     fn check(&self, field: &str) -> Result<(), Complaint> {
+        match self.protocol {
+            KeyProtocol::GIkev2 => self.check_for_gikev2(field)?,
+            KeyProtocol::Gdoi => self.check_for_gdoi(field)?,
+        }
         if self.group_id > HIGHEST_GROUP {
             return Err(Complaint::new(
                 format!("{field}.groupID"),
@@ -154,12 +215,6 @@ impl GroupConfig {
         }
         if let Some(identity) = &self.identity {
             check_identity(&format!("{field}.identity"), identity)?;
-        }
-        if self.key_server_identities.is_empty() {
-            return Err(Complaint::new(
-                format!("{field}.keyServerIdentities"),
-                "say who may be a key server, for example {type: FQDN, value: \"*.keyserver.getvpn\"}",
-            ));
         }
         for (index, identity) in self.key_server_identities.iter().enumerate() {
             let field = format!("{field}.keyServerIdentities[{index}]");

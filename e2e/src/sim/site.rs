@@ -266,6 +266,7 @@ fn member(number: usize, servers: usize, mode: FailureMode, now: Instant) -> Gro
         .collect();
     let settings = GroupSettings {
         group_id: GROUP_ID,
+        protocol: gm_core::member::Protocol::GIkev2,
         key_servers,
         identity: Identification::fqdn(&name(number)),
         key_server_identities: vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],

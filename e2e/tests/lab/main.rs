@@ -18,6 +18,7 @@ mod netns_evicted;
 mod netns_examples;
 mod netns_gateway;
 mod netns_gateways;
+mod netns_gdoi_members;
 mod netns_identities;
 mod netns_management;
 mod netns_partition;

@@ -50,6 +50,39 @@ fn a_registration_has_the_interface_and_the_port_that_are_named() {
 }
 
 #[test]
+fn gdoi_is_chosen_for_a_group_and_what_has_no_effect_with_it_is_refused() {
+    let names = "keyServerIdentities: [ { type: FQDN, value: \"*.keyserver.getvpn\" } ]";
+    let text = GOOD.replace(names, "protocol: GDOI\n  groupAddress: 192.0.2.1");
+    let config = Config::parse(&text, Path::new("m.yaml")).expect("valid");
+    assert_eq!(config.groups[0].protocol, KeyProtocol::Gdoi);
+    for (more, field) in [
+        (names, "keyServerIdentities[0].value"),
+        ("proposals: [AES256GCM-SHA384-X25519]", "proposals"),
+        ("natTraversal: Required", "natTraversal"),
+        (
+            "identity: { type: DistinguishedName, value: CN=a }",
+            "identity.type",
+        ),
+    ] {
+        let said = complaint(names, &format!("protocol: GDOI\n  {more}"));
+        let start = format!("m.yaml: groups[0].{field}: with `protocol: GDOI`, ");
+        assert!(said.starts_with(&start), "{said}");
+    }
+    let said = complaint(
+        "{ preSharedKeyFile: psk.key }",
+        "{ certificate: { chainFile: a, keyFile: b, trustFile: c } }\n  protocol: GDOI",
+    );
+    assert!(said.ends_with("give preSharedKeyFile"), "{said}");
+    let said = complaint("direction: Inherit", "groupAddress: 192.0.2.1");
+    assert!(
+        said.contains("groupAddress: is for `protocol: GDOI`"),
+        "{said}"
+    );
+    let said = complaint(names, "protocol: G-IKEv2");
+    assert!(said.contains("say who may be a key server"), "{said}");
+}
+
+#[test]
 fn proposals_are_read_by_their_names_and_those_of_every_group_when_none_is_named() {
     let config = Config::parse(GOOD, Path::new("m.yaml")).expect("valid");
     assert_eq!(

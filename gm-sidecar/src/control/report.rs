@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crds::member_config::KeyProtocol;
 use gm_core::ip::Family;
 use gm_core::member::{KeyPhase, MembershipStatus};
 use gm_core::sad::WindowUsage;
@@ -112,6 +113,9 @@ pub struct ReplayWindowReport {
 pub struct GroupReport {
     #[serde(rename = "groupID")]
     pub group_id: u32,
+    /// What the key servers speak.
+    #[serde(default)]
+    pub protocol: KeyProtocol,
     /// Whether a key server has admitted us.
     pub registered: bool,
     /// Key server of the last registration.
@@ -120,7 +124,7 @@ pub struct GroupReport {
     /// What we offer for registrations, the preferred one first, as in `AES256GCM-SHA384-X25519MLKEM768`.
     #[serde(default)]
     pub proposals: Vec<String>,
-    /// What protected the last registration.
+    /// What protected the last registration, if that was by G-IKEv2.
     #[serde(default)]
     pub proposal: Option<String>,
     /// Seconds since the last registration.
@@ -227,6 +231,7 @@ impl GroupReport {
         let seconds = |duration: Option<Duration>| duration.map(|d| d.as_secs_f64());
         Self {
             group_id: status.group_id,
+            protocol: status.protocol,
             registered: status.registered,
             key_server: status.key_server.map(|address| address.to_string()),
             key_server_identity: status.key_server_identity.clone(),

@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use crds::member_config::KeyProtocol;
+
 use super::offenders::OffenderReport;
 use super::report::{GroupReport, Report, TrafficKeyReport};
 
@@ -127,6 +129,9 @@ fn render_group(text: &mut String, group: &GroupReport) {
         if group.registered { "yes" } else { "no" }
     );
     let _ = writeln!(text, "  key server    {server}");
+    if group.protocol != KeyProtocol::default() {
+        let _ = writeln!(text, "  protocol      {}", group.protocol.word());
+    }
     if let Some(error) = &group.last_error {
         let _ = writeln!(text, "  last failure  {error}");
     }

@@ -114,8 +114,12 @@ impl Journal {
 fn tell_of(event: &MemberEvent, left_out: u64) {
     let (group, message) = (event.group_id, messages::of(&event.kind));
     match &event.kind {
-        MemberEventKind::RegistrationStarted { key_server, reason } => {
-            tell!(message, group, %key_server, reason = reason.label());
+        MemberEventKind::RegistrationStarted {
+            key_server,
+            protocol,
+            reason,
+        } => {
+            tell!(message, group, %key_server, reason = reason.label(), protocol = protocol.word());
         }
         MemberEventKind::Registered {
             key_server,
@@ -168,6 +172,7 @@ fn tell_of(event: &MemberEvent, left_out: u64) {
         MemberEventKind::PolicyUnusable { cause } => {
             tell!(message, group, cause);
         }
+        MemberEventKind::AttributesIgnored { numbers } => tell!(message, group, ?numbers),
         MemberEventKind::VolumeNearlyUsed {
             spi,
             octets,

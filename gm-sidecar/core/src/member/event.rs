@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use crds::member_config::KeyProtocol;
+
 use crate::esp::Spi;
 
 /// Why a registration is made.
@@ -120,6 +122,7 @@ pub enum MemberEventKind {
     /// An attempt to register begins.
     RegistrationStarted {
         key_server: SocketAddr,
+        protocol: KeyProtocol,
         reason: RegistrationReason,
     },
     /// A key server admitted us.
@@ -166,6 +169,8 @@ pub enum MemberEventKind {
     Excluded,
     /// The policy cannot be used by this member.
     PolicyUnusable { cause: String },
+    /// The policy of the KEK has attributes for private use, with these numbers. They concern rekeys only.
+    AttributesIgnored { numbers: Vec<u16> },
     /// We sealed nearly as much with a TEK as its policy allows: a key server will be asked for its successor.
     VolumeNearlyUsed {
         spi: Spi,

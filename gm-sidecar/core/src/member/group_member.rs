@@ -162,7 +162,13 @@ impl GroupMember {
     ) {
         let message = without_marker(local, remote, datagram);
         let exchange = message.and_then(|message| message.get(EXCHANGE_TYPE));
-        if exchange == Some(&ExchangeType::GSA_REKEY.0) {
+        let rekey = match message {
+            Some(message) if gdoi::wire::is_message(message) => {
+                gdoi::wire::ExchangeType::GROUPKEY_PUSH.0
+            }
+            _ => ExchangeType::GSA_REKEY.0,
+        };
+        if exchange == Some(&rekey) {
             let owner = self
                 .memberships
                 .iter()
@@ -324,7 +330,11 @@ impl GroupMember {
                 selector: selector.clone(),
             })
             .collect();
-        entries.extend(self.memberships.iter().flat_map(Membership::plan));
+        // What a group holds back before it is joined adds nothing where everything is dropped for it, and would
+        // take away from `allow_clear`.
+        let memberships = self.memberships.iter();
+        let open = memberships.filter(|membership| !membership.is_closed(self.failure_mode));
+        entries.extend(open.flat_map(Membership::plan));
         TrafficPlan {
             closed: self.is_closed(),
             exposed: self.is_exposed(),

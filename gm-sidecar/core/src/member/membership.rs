@@ -5,14 +5,19 @@
 //! registration failed: a member that was registered once keeps protecting (and, without keys,
 //! drops) what the group protects.
 //!
+//! It is the same for both protocols, and thinks in the terms of G-IKEv2: `protocol` is what it asks of either, and `by_gdoi`
+//! puts what GDOI says into those terms.
+//!
 //! RFC 9838 §2.3 (registration), §2.4 (rekey), §2.4.1.4 (roll-over), §2.4.3 (deletion).
 
 mod attempts;
+mod by_gdoi;
 mod copied;
 mod flows;
 mod keep_alive;
 mod limits;
 mod own_address;
+mod protocol;
 mod reconfiguring;
 mod registration;
 mod rekeying;
@@ -27,11 +32,11 @@ use std::time::{Duration, Instant};
 use gikev2::Entropy;
 use gikev2::Transmit;
 use gikev2::exchange::proposal::IkeProposal;
-use gikev2::rekey::receiver::{Position, Receiver};
 use gikev2::wire::{GroupSecurityAssociation, Identification};
 
 use keep_alive::KeepAlive;
 use own_address::OwnAddress;
+use protocol::{Position, Receiver};
 use session::Session;
 use time_check::TimeQuestion;
 
@@ -96,7 +101,7 @@ pub(super) struct Registered {
     local: SocketAddr,
     own_address: OwnAddress,
     pub(super) identity: Identification,
-    pub(super) proposal: IkeProposal,
+    pub(super) proposal: Option<IkeProposal>,
     pub(super) at: Instant,
 }
 
@@ -317,10 +322,8 @@ impl Membership {
     /// Leaves the group, if the IKE SA to a key server is still up; `false` when it is not.
     pub fn leave(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
         let group = self.group_identification();
-        let asked = self
-            .session
-            .as_mut()
-            .is_some_and(|session| session.initiator.leave(now, &group, false, entropy));
+        let ike_sa = self.session.as_mut().and_then(Session::ike_sa);
+        let asked = ike_sa.is_some_and(|ike_sa| ike_sa.leave(now, &group, false, entropy));
         self.handle_session(now, entropy);
         asked
     }

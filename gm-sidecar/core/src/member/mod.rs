@@ -28,7 +28,7 @@ pub mod traffic_plan;
 pub use event::{FailureKind, MemberEvent, MemberEventKind, RegistrationReason};
 pub use group_member::{GroupMember, Reconfigured};
 pub use membership::Membership;
-pub use settings::{GroupSettings, Timing};
+pub use settings::{GdoiNames, GroupSettings, Protocol, Timing};
 pub use status::{KeyPhase, MembershipStatus, TrafficKeyStatus};
 pub use traffic_keys::Sealed;
 pub use traffic_plan::TrafficPlan;

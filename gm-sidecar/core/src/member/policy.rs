@@ -93,7 +93,15 @@ impl GroupPolicy {
         if !self.listed && !listed {
             self.number(refused);
             self.add_rules_of_policies(refused);
+            if group_wide.is_some_and(|policy| policy.direction == Some(WireDirection::Both)) {
+                self.receive_only = false;
+            }
         }
+    }
+
+    /// Whether the group has its members send unencrypted.
+    pub(super) fn is_receive_only(&self) -> bool {
+        self.receive_only
     }
 
     /// Whether an access list says what is protected; else the selectors of the SAs do.

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crds::member_config::MemberDirection;
+use crds::member_config::{KeyProtocol, MemberDirection};
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::proposal::IkeProposal;
@@ -17,6 +17,8 @@ use crate::spd::Selector;
 pub struct GroupSettings {
     /// The group identification number.
     pub group_id: u32,
+    /// What the key servers speak.
+    pub protocol: Protocol,
     /// Key servers, the preferred one first.
     pub key_servers: Vec<SocketAddr>,
     pub identity: Identification,
@@ -35,6 +37,34 @@ pub struct GroupSettings {
     /// Queues of the packet path: each that sends needs a Sender-ID of its own.
     pub queues: Queues,
     pub timing: Timing,
+}
+
+/// The protocol of a group's key servers. A member never tries the other one: an attacker could make it do so.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Protocol {
+    GIkev2,
+    /// With a pre-shared key. The identities, proposals and NAT traversal of [`GroupSettings`] do not apply.
+    Gdoi(GdoiNames),
+}
+
+/// Who is who in a registration by GDOI.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GdoiNames {
+    /// The group as its key servers know it: a number or an address.
+    pub group: Identification,
+    /// `None` is our address.
+    pub member: Option<Identification>,
+    /// What a key server may call itself besides its address.
+    pub key_servers: Vec<Identification>,
+}
+
+impl Protocol {
+    pub fn kind(&self) -> KeyProtocol {
+        match self {
+            Self::GIkev2 => KeyProtocol::GIkev2,
+            Self::Gdoi(_) => KeyProtocol::Gdoi,
+        }
+    }
 }
 
 /// Waiting times of a membership. The defaults suit a group of thousands.
@@ -67,6 +97,31 @@ impl Default for Timing {
 }
 
 impl GroupSettings {
+    /// What we offer for registrations, the preferred one first.
+    pub(super) fn offered(&self) -> Vec<String> {
+        let name = |it: &gdoi::phase1::Proposal| {
+            format!("{:?}CBC-{:?}-{:?}", it.key_length, it.hash, it.group).to_uppercase()
+        };
+        match self.protocol {
+            Protocol::GIkev2 => self.proposals.iter().map(ToString::to_string).collect(),
+            Protocol::Gdoi(_) => gdoi::phase1::Proposal::ALL.iter().map(name).collect(),
+        }
+    }
+
+    /// Whether the key server at `address` may call itself `identity`.
+    pub(super) fn trusts(&self, address: SocketAddr, identity: &Identification) -> bool {
+        match &self.protocol {
+            Protocol::GIkev2 => {
+                let mut patterns = self.key_server_identities.iter();
+                patterns.any(|pattern| pattern.matches(identity))
+            }
+            Protocol::Gdoi(names) => {
+                *identity == Identification::address(address.ip().to_canonical())
+                    || names.key_servers.contains(identity)
+            }
+        }
+    }
+
     /// A second copy of the credentials, for another IKE SA.
     pub(super) fn duplicate_credentials(&self) -> Credentials {
         match &self.credentials {

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use crds::member_config::KeyProtocol;
+
 use super::event::FailureKind;
 use super::membership::Membership;
 use crate::data_plane::{AntiReplay, Direction};
@@ -14,6 +16,8 @@ use crate::ip::Family;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MembershipStatus {
     pub group_id: u32,
+    /// What the key servers speak.
+    pub protocol: KeyProtocol,
     /// Whether a key server has admitted us, and none has put us out since.
     pub registered: bool,
     /// The key server of the last registration.
@@ -21,7 +25,7 @@ pub struct MembershipStatus {
     pub key_server_identity: Option<String>,
     /// What we offer for registrations, the preferred one first.
     pub proposals: Vec<String>,
-    /// What protected the last registration.
+    /// What protected the last registration, if that was by G-IKEv2.
     pub proposal: Option<String>,
     /// Time since the last registration.
     pub registered_for: Option<Duration>,
@@ -113,16 +117,12 @@ impl Membership {
         });
         MembershipStatus {
             group_id: self.group_id(),
+            protocol: self.settings().protocol.kind(),
             registered: self.is_registered() && !self.is_excluded(),
             key_server: registered.map(|facts| facts.key_server),
             key_server_identity: registered.map(|facts| facts.identity.to_string()),
-            proposals: self
-                .settings()
-                .proposals
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
-            proposal: registered.map(|facts| facts.proposal.to_string()),
+            proposals: self.settings().offered(),
+            proposal: registered.and_then(|facts| Some(facts.proposal?.to_string())),
             registered_for: registered.map(|facts| now.saturating_duration_since(facts.at)),
             next_registration: self.next_registration().map(until),
             sends_encrypted: group.direction == Direction::Both,

@@ -259,8 +259,16 @@ impl TrafficKeys {
 
     /// Works out who follows whom. Call after every change.
     pub(super) fn settle(&mut self, deactivation_delay: Option<Duration>) {
-        self.keys
-            .sort_by_key(|key| (key.association, key.family, key.activate_at, key.spi));
+        // Of keys that came together, without times of their own to begin, the one that lives longest is the newest.
+        self.keys.sort_by_key(|key| {
+            (
+                key.association,
+                key.family,
+                key.activate_at,
+                key.expires,
+                key.spi,
+            )
+        });
         for index in 0..self.keys.len() {
             let (head, tail) = self.keys.split_at_mut(index + 1);
             let Some(key) = head.last_mut() else { continue };

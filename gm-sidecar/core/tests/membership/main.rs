@@ -1,6 +1,7 @@
 //! The member's control side against real key server ends, in virtual time: nothing here sleeps,
 //! and the same seed gives the same world.
 
+mod by_gdoi;
 mod copied;
 mod group;
 mod inband;

@@ -15,7 +15,7 @@ use gikev2::responder::{self, Refusal, Responder};
 use gikev2::wire::{IdType, Identification, NotifyType, Proposal};
 use gikev2::{Entropy, Secret, Transmit};
 use gm_core::member::{
-    GroupMember, GroupSettings, MemberEvent, MemberEventKind, MembershipStatus, Timing,
+    GroupMember, GroupSettings, MemberEvent, MemberEventKind, MembershipStatus, Protocol, Timing,
 };
 use gm_core::sad::Queues;
 
@@ -128,6 +128,7 @@ pub(crate) fn server_address(index: u8) -> SocketAddr {
 pub(crate) fn settings(group_id: u32, servers: u8) -> GroupSettings {
     GroupSettings {
         group_id,
+        protocol: Protocol::GIkev2,
         key_servers: (0..servers).map(server_address).collect(),
         identity: Identification::fqdn(MEMBER),
         key_server_identities: vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],

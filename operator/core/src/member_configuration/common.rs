@@ -44,6 +44,8 @@ pub fn group_config(
     let source_specific = spec.rekey.is_source_specific();
     Ok(GroupConfig {
         group_id: u32::try_from(spec.group_id).unwrap_or(u32::MAX),
+        protocol: crds::member_config::KeyProtocol::GIkev2,
+        group_address: None,
         key_servers: local.key_servers,
         identity: None,
         key_server_identities: local.key_server_identities,

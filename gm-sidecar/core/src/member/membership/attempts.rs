@@ -5,14 +5,16 @@ use std::time::{Duration, Instant};
 
 use gikev2::Entropy;
 use gikev2::exchange::retransmit::RetransmissionPolicy;
-use gikev2::initiator::{Config, Initiator, Purpose, RegistrationParameters};
-use gikev2::rekey::receiver::{Position, Receiver};
+use gikev2::initiator::{Config, Purpose, RegistrationParameters};
 use gikev2::wire::Identification;
 
 use super::Membership;
+use super::protocol::{Initiator, Position, Receiver};
 use super::session::Session;
 use crate::member::capabilities;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
+use crate::member::jitter;
+use crate::member::settings::Protocol;
 
 /// How patiently a key server is asked in the first round: about 1.2 s, so that a dead one costs a
 /// starting member little. Later rounds are more patient, since a key server may only be slow.
@@ -47,8 +49,22 @@ impl Membership {
         self.wanted = None;
         self.telling = self.keys.untold();
         self.asked_at = self.rekey_position();
-        let config = self.initiator_config();
-        let initiator = Initiator::new(config, local, remote, now, entropy);
+        let initiator = match &self.settings.protocol {
+            Protocol::GIkev2 => {
+                let config = self.initiator_config();
+                let it = gikev2::initiator::Initiator::new(config, local, remote, now, entropy);
+                Initiator::GIkev2(Box::new(it))
+            }
+            Protocol::Gdoi(names) => {
+                let Some(config) = self.gdoi_config(names) else {
+                    let kind = FailureKind::AuthenticationFailed;
+                    let cause = "GDOI needs a pre-shared key".to_owned();
+                    return self.fail_attempt(now, remote, kind, cause, entropy);
+                };
+                let it = gdoi::initiator::Initiator::new(config, local, remote, now, entropy);
+                Initiator::Gdoi(Box::new(it))
+            }
+        };
         self.session = Some(Session {
             initiator,
             key_server: remote,
@@ -56,6 +72,7 @@ impl Membership {
             registering: true,
             reused: false,
             probe: None,
+            offered: Vec::new(),
         });
         self.announce_attempt(remote);
         self.handle_session(now, entropy);
@@ -89,8 +106,9 @@ impl Membership {
         self.asked_at = self.rekey_position();
         let parameters = self.registration_parameters();
         if let Some(session) = &mut self.session
-            && !session.initiator.is_closed()
-            && session.initiator.register(now, parameters, entropy)
+            && let Some(ike_sa) = session.ike_sa()
+            && !ike_sa.is_closed()
+            && ike_sa.register(now, parameters, entropy)
         {
             session.registering = true;
             session.reused = true;
@@ -106,6 +124,7 @@ impl Membership {
     fn announce_attempt(&mut self, key_server: SocketAddr) {
         self.events.push_back(MemberEventKind::RegistrationStarted {
             key_server,
+            protocol: self.settings.protocol.kind(),
             reason: self.reason,
         });
     }
@@ -145,7 +164,12 @@ impl Membership {
         config.proposals = self.settings.proposals.clone();
         config.third_party_capabilities = capabilities::for_third_parties();
         config.nat_traversal = self.settings.nat_traversal;
-        config.retransmission = RetransmissionPolicy {
+        config.retransmission = self.patience();
+        config
+    }
+
+    pub(super) fn patience(&self) -> RetransmissionPolicy {
+        RetransmissionPolicy {
             repetitions: self
                 .servers
                 .rounds()
@@ -153,8 +177,7 @@ impl Membership {
                 .saturating_add(PATIENCE.repetitions)
                 .min(MOST_REPETITIONS),
             ..PATIENCE
-        };
-        config
+        }
     }
 
     /// Goes on with the next key server, or waits when all were tried.
@@ -185,6 +208,17 @@ impl Membership {
         });
         self.note_failure(key_server, FailureKind::PolicyUnusable, cause);
         self.wait_before_retry(now, self.settings.timing.retry_unauthorized);
+    }
+
+    /// Registers for a reason that all members have at once: not all at the same time.
+    pub(super) fn register_soon(
+        &mut self,
+        now: Instant,
+        reason: RegistrationReason,
+        entropy: &mut dyn Entropy,
+    ) {
+        let delay = jitter::up_to(self.settings.timing.jitter, entropy);
+        self.request_registration(now, reason, delay);
     }
 
     /// Begins the next attempt after `wait`.

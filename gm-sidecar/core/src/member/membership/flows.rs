@@ -31,14 +31,16 @@ impl Membership {
         true
     }
 
-    /// A key server wants flows protected in a way that cannot be done here: they are held back until it can.
+    /// A key server wants flows protected in a way that cannot be done here: they are held back until it can. So they are
+    /// before the first registration, where other traffic may flow.
     pub(super) fn hold_back(&mut self, now: Instant, refused: Option<&GroupSecurityAssociation>) {
-        let Some(refused) = refused.filter(|_| self.registered.is_some()) else {
+        let Some(refused) = refused else {
             return;
         };
         let before = self.policy.rules.clone();
+        let only_received = self.policy.is_receive_only();
         self.policy.hold_back(refused);
-        if self.follow_list(now, &before) {
+        if self.follow_list(now, &before) || only_received != self.policy.is_receive_only() {
             self.settle(now);
         }
     }

@@ -43,7 +43,9 @@ impl Membership {
         {
             session.probe = Some(now + LIVENESS);
             // While another request is on its way, its answer tells as much.
-            session.initiator.probe(now, entropy);
+            if let Some(ike_sa) = session.ike_sa() {
+                ike_sa.probe(now, entropy);
+            }
             self.handle_session(now, entropy);
         }
     }

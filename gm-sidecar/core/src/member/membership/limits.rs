@@ -8,7 +8,6 @@ use gikev2::Entropy;
 use super::Membership;
 use crate::esp::Spi;
 use crate::member::event::{MemberEventKind, RegistrationReason};
-use crate::member::jitter;
 use crate::member::traffic_keys::Sealed;
 
 impl Membership {
@@ -47,8 +46,7 @@ impl Membership {
             .interval
             .saturating_mul(2)
             .min(Duration::from_secs(600));
-        let delay = jitter::up_to(self.settings.timing.jitter, entropy);
-        self.request_registration(now, reason, delay);
+        self.register_soon(now, reason, entropy);
     }
 
     /// Takes note that a Sender-ID of ours has few IVs left under the keys of `scarce`: goes on with the next one we were

@@ -8,7 +8,6 @@ use gikev2::Entropy;
 
 use super::Membership;
 use crate::member::event::RegistrationReason;
-use crate::member::jitter;
 
 /// How many looks in a row must find the same other address: while an interface is down for a moment, the way may lead
 /// through another one.
@@ -63,8 +62,7 @@ impl Membership {
         if registered.is_some_and(|registered| registered.own_address.has_become(found)) {
             // It is tied to the old address, and would take the registration there.
             self.session = None;
-            let delay = jitter::up_to(self.settings.timing.jitter, entropy);
-            self.request_registration(now, RegistrationReason::AddressChanged, delay);
+            self.register_soon(now, RegistrationReason::AddressChanged, entropy);
         }
     }
 }

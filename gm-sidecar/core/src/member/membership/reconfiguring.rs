@@ -25,7 +25,7 @@ impl Membership {
 
     /// Takes over `settings`, which are of the same group; whether the membership registers again because of them.
     ///
-    /// Keys and policy stay in force. A registration is void when we go by another name, or when the key server that
+    /// Keys and policy stay in force. A registration is void when we go by another name or protocol, or when the key server that
     /// made it is not one we would listen to now. Another certificate makes another registration soon. Other new credentials,
     /// key servers and lists do not touch it: they are used from the next registration on, or at once.
     pub(in crate::member) fn reconfigure(
@@ -35,7 +35,7 @@ impl Membership {
         entropy: &mut dyn Entropy,
     ) -> bool {
         let old = &self.settings;
-        let renamed = old.identity != settings.identity;
+        let renamed = old.identity != settings.identity || old.protocol != settings.protocol;
         let moved = old.key_servers != settings.key_servers;
         let opens_otherwise =
             old.proposals != settings.proposals || old.nat_traversal != settings.nat_traversal;
@@ -91,12 +91,8 @@ impl Membership {
 
     /// Whether the key server of the last registration is none we would listen to now.
     fn is_distrusted(&self) -> bool {
-        let allowed = &self.settings.key_server_identities;
-        self.registered.as_ref().is_some_and(|registered| {
-            !allowed
-                .iter()
-                .any(|pattern| pattern.matches(&registered.identity))
-        })
+        let registered = self.registered.as_ref();
+        registered.is_some_and(|last| !self.settings.trusts(last.key_server, &last.identity))
     }
 
     /// Whether a registration is tried, or waited for, that has not succeeded so far.

@@ -4,10 +4,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use gikev2::Entropy;
-use gikev2::initiator::Registration;
-use gikev2::rekey::receiver::Receiver;
 
 use super::own_address::OwnAddress;
+use super::protocol::Registration;
 use super::{Membership, Registered};
 use crate::esp::SenderId;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
@@ -33,11 +32,11 @@ impl Membership {
         let accepted = match self.check_registration(now, &registration, entropy) {
             Ok(accepted) => accepted,
             Err(error) => {
-                self.hold_back(now, Some(&registration.gsa));
+                self.hold_back(now, Some(registration.gsa()));
                 return self.refuse_policy(now, key_server, error.to_string(), entropy);
             }
         };
-        let rekey_sa = registration.rekey.is_some();
+        let rekey_sa = registration.has_rekey_sa();
         let behind = match &self.receiver {
             Some(receiver) if rekey_sa => receiver.is_ahead_of(&registration),
             _ => false,
@@ -57,15 +56,9 @@ impl Membership {
             let kind = FailureKind::KeyServerNotReady;
             return self.fail_attempt(now, key_server, kind, cause.to_owned(), entropy);
         }
-        let received = match &mut self.receiver {
-            Some(receiver) if rekey_sa && !behind => {
-                receiver.handle_registration(now, &mut registration)
-            }
-            _ => Receiver::from_registration(now, &mut registration)
-                .map(|receiver| self.receiver = receiver),
-        };
-        if let Err(error) = received {
-            return self.refuse_policy(now, key_server, error.to_string(), entropy);
+        if let Err(cause) = registration.hand_over(now, &mut self.receiver, behind) {
+            self.hold_back(now, Some(registration.gsa()));
+            return self.refuse_policy(now, key_server, cause, entropy);
         }
         let traffic_keys = accepted.candidates.len();
         let rules = std::mem::replace(&mut self.policy, accepted.policy).rules;
@@ -75,7 +68,7 @@ impl Membership {
         self.keys.retire_others(&accepted.candidates, now, grace);
         let senders = Senders {
             ids: registration
-                .sender_ids
+                .sender_ids()
                 .iter()
                 .copied()
                 .map(SenderId)
@@ -86,13 +79,13 @@ impl Membership {
         for candidate in accepted.candidates {
             self.keys.install(candidate, now);
         }
-        let group_wide = registration.gsa.group_wide.as_ref();
+        let group_wide = registration.gsa().group_wide.as_ref();
         if let Some(milliseconds) = group_wide.and_then(|policy| policy.pseudotime_ms) {
             self.pseudotime.set(now, milliseconds);
         }
         let telling = std::mem::take(&mut self.telling);
         self.keys.told(&telling);
-        self.note_rekey_group(&registration.gsa);
+        self.note_rekey_group(registration.gsa());
         self.rekey_soft = self
             .receiver_expires()
             .and_then(|expires| soft_limit(now, expires, Duration::ZERO, entropy));
@@ -101,8 +94,8 @@ impl Membership {
             key_server,
             local,
             own_address: OwnAddress::new(local.ip()),
-            identity: registration.peer.clone(),
-            proposal: registration.proposal,
+            identity: registration.peer().clone(),
+            proposal: registration.proposal(),
             at: now,
         });
         self.servers.restart();
@@ -117,8 +110,8 @@ impl Membership {
         self.settle(now);
         self.events.push_back(MemberEventKind::Registered {
             key_server,
-            identity: registration.peer.to_string(),
-            sender_id: registration.sender_ids.first().copied(),
+            identity: registration.peer().to_string(),
+            sender_id: registration.sender_ids().first().copied(),
             policy_revision: self.policy.revision,
             traffic_keys,
         });
@@ -130,17 +123,16 @@ impl Membership {
         registration: &Registration,
         entropy: &mut dyn Entropy,
     ) -> Result<Accepted, UnusablePolicy> {
-        let policy = self.policy.restated(&registration.gsa);
+        let policy = self.policy.restated(registration.gsa());
         if let Some(bits) = policy.sender_id_bits {
             let too_big = |id: &&u32| bits < 32 && u64::from(**id) >= 1_u64 << bits;
-            if let Some(&sender_id) = registration.sender_ids.iter().find(too_big) {
+            if let Some(&sender_id) = registration.sender_ids().iter().find(too_big) {
                 return Err(UnusablePolicy::SenderId { sender_id, bits });
             }
         }
         let mut candidates = Vec::new();
-        for (association, data) in policy.associations(&registration.gsa) {
-            let secret = registration.data.iter().find(|(spi, _)| *spi == data.spi);
-            let secret = secret.map(|(_, secret)| secret);
+        for (association, data) in policy.associations(registration.gsa()) {
+            let secret = registration.key(data.spi);
             let delays = Delays {
                 // Without a stated delay the SAs of a registration are those in use.
                 activation: Duration::ZERO,
@@ -169,7 +161,9 @@ impl Membership {
     ) {
         let group = self.group_identification();
         if let Some(session) = &mut self.session {
-            session.initiator.leave(now, &group, true, entropy);
+            if let Some(ike_sa) = session.ike_sa() {
+                ike_sa.leave(now, &group, true, entropy);
+            }
             while let Some(transmit) = session.initiator.poll_transmit() {
                 self.transmits.push_back(transmit);
             }

@@ -1,5 +1,6 @@
-//! GSA_REKEY messages: what an authentic one changes, and what to do about the others.
+//! Rekeys: what an authentic one changes, and what to do about the others.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -11,28 +12,29 @@ use gikev2::rekey::receiver::{Accepted, Received};
 use gikev2::wire::GroupSecurityAssociation;
 use gikev2::{Entropy, Secret, Transmit};
 
+use super::protocol::Receiver;
 use super::{LastRekey, Membership};
 use crate::data_plane::Direction;
 use crate::esp::Spi;
 use crate::member::event::{MemberEventKind, RegistrationReason};
+use crate::member::pseudotime;
 use crate::member::traffic_keys::{Candidate, Delays, UnusablePolicy, soft_limit};
-use crate::member::{jitter, pseudotime};
 
 /// Within this time a new SA takes over from the ones that the same message deletes: the longest activation delay a
 /// group may have. One that begins later follows them on schedule.
 const LONGEST_TAKEOVER: Duration = Duration::from_secs(60);
 
 /// What an authentic, completely validated message changes, however it came.
-struct Update {
-    message_id: u32,
-    gsa: Option<GroupSecurityAssociation>,
-    data: Vec<(gikev2::wire::Spi, Secret)>,
-    new_rekey_sa: bool,
-    deletes: Deletes,
+pub(super) struct Update {
+    pub(super) message_id: u32,
+    pub(super) gsa: Option<GroupSecurityAssociation>,
+    pub(super) data: Vec<(gikev2::wire::Spi, Secret)>,
+    pub(super) new_rekey_sa: bool,
+    pub(super) deletes: Deletes,
 }
 
 impl Membership {
-    /// Whether the GSA_REKEY message in `datagram` names one of our Rekey SAs.
+    /// Whether the rekey in `datagram` names one of our Rekey SAs.
     pub fn owns_rekey(&self, local: SocketAddr, remote: SocketAddr, datagram: &[u8]) -> bool {
         match (&self.receiver, without_marker(local, remote, datagram)) {
             (Some(receiver), Some(message)) => receiver.owns(message),
@@ -40,7 +42,7 @@ impl Membership {
         }
     }
 
-    /// Takes in a datagram with a GSA_REKEY message that arrived at `local` from `remote`.
+    /// Takes in a datagram with a GSA_REKEY or GROUPKEY-PUSH that arrived at `local` from `remote`.
     ///
     /// New SAs are accepted at once, used for sending from their activation on, and the ones they
     /// replace stay until the deactivation delay is over (RFC 9838 §2.4.1.4).
@@ -55,8 +57,33 @@ impl Membership {
         let Some(message) = without_marker(local, remote, datagram) else {
             return;
         };
-        let Some(receiver) = &mut self.receiver else {
-            return;
+        let acknowledgement = match self.receiver.as_ref().filter(|it| it.speaks(message)) {
+            Some(Receiver::GIkev2(_)) => {
+                self.handle_gsa_rekey(now, local, remote, message, entropy)
+            }
+            Some(Receiver::Gdoi(_)) => self.handle_push(now, message, entropy),
+            None => None,
+        };
+        if let Some(message) = acknowledgement {
+            self.transmits.push_back(Transmit {
+                local,
+                remote,
+                payload: with_marker(local, remote, message),
+            });
+        }
+    }
+
+    /// Answers the acknowledgement, if the key server wants one.
+    fn handle_gsa_rekey(
+        &mut self,
+        now: Instant,
+        local: SocketAddr,
+        remote: SocketAddr,
+        message: &[u8],
+        entropy: &mut dyn Entropy,
+    ) -> Option<Vec<u8>> {
+        let Some(Receiver::GIkev2(receiver)) = &mut self.receiver else {
+            return None;
         };
         let estimate = self.pseudotime.get();
         let pseudotime_ms = estimate.map(|estimate| estimate.milliseconds_at(now));
@@ -83,8 +110,7 @@ impl Membership {
                 acknowledgement
             }
             Ok(Received::Duplicate { acknowledgement }) => {
-                self.statistics.rekeys_repeated = self.statistics.rekeys_repeated.saturating_add(1);
-                self.events.push_back(MemberEventKind::RekeyRepeated);
+                self.note_repeated_rekey();
                 acknowledgement
             }
             Ok(Received::Incomplete) => None,
@@ -99,13 +125,7 @@ impl Membership {
         if doubtful {
             self.ask_time(now, local, remote, entropy);
         }
-        if let Some(message) = acknowledgement {
-            self.transmits.push_back(Transmit {
-                local,
-                remote,
-                payload: with_marker(local, remote, message),
-            });
-        }
+        acknowledgement
     }
 
     /// Takes in new keys or deletions that the key server sent over the IKE SA (RFC 9838 §2.4.2). They take effect as
@@ -117,9 +137,9 @@ impl Membership {
         entropy: &mut dyn Entropy,
     ) {
         let new_rekey_sa = match (&mut self.receiver, &rekey.rekey) {
-            (Some(receiver), _) => receiver.handle_inband(now, &rekey),
-            (None, None) => Ok(None),
-            (None, Some(_)) => Err(RekeyError::Content("nothing tells who signs rekeys")),
+            (Some(Receiver::GIkev2(receiver)), _) => receiver.handle_inband(now, &rekey),
+            (_, None) => Ok(None),
+            (_, Some(_)) => Err(RekeyError::Content("nothing tells who signs rekeys")),
         };
         match new_rekey_sa {
             Ok(new_rekey_sa) => {
@@ -151,7 +171,12 @@ impl Membership {
     }
 
     /// Puts an authentic message in force. Answers how old it was, as far as we know.
-    fn apply(&mut self, now: Instant, accepted: Update, entropy: &mut dyn Entropy) -> Duration {
+    pub(super) fn apply(
+        &mut self,
+        now: Instant,
+        accepted: Update,
+        entropy: &mut dyn Entropy,
+    ) -> Duration {
         let mut age = Duration::ZERO;
         let mut installed = Vec::new();
         let mut replaced_after = self.policy.deactivation_delay.unwrap_or_default();
@@ -250,25 +275,30 @@ impl Membership {
         age
     }
 
+    pub(super) fn note_repeated_rekey(&mut self) {
+        self.statistics.rekeys_repeated = self.statistics.rekeys_repeated.saturating_add(1);
+        self.events.push_back(MemberEventKind::RekeyRepeated);
+    }
+
+    pub(super) fn note_refused_rekey(&mut self, label: &'static str, cause: String) {
+        let count = self.statistics.rekeys_refused.entry(label).or_default();
+        *count = count.saturating_add(1);
+        self.events
+            .push_back(MemberEventKind::RekeyRefused { label, cause });
+    }
+
     fn handle_refused_rekey(
         &mut self,
         now: Instant,
         error: &RekeyError,
         entropy: &mut dyn Entropy,
     ) {
-        let label = error.label();
-        let count = self.statistics.rekeys_refused.entry(label).or_default();
-        *count = count.saturating_add(1);
-        self.events.push_back(MemberEventKind::RekeyRefused {
-            label,
-            cause: error.to_string(),
-        });
+        self.note_refused_rekey(error.label(), error.to_string());
         match error {
             RekeyError::Excluded(_) => self.handle_exclusion(now, entropy),
             RekeyError::UnknownSpi { announced: true } => self.handle_unknown_spi(now, entropy),
             RekeyError::Content(_) | RekeyError::Unreadable(_) => {
-                let delay = jitter::up_to(self.settings.timing.jitter, entropy);
-                self.request_registration(now, RegistrationReason::UnusableRekey, delay);
+                self.register_soon(now, RegistrationReason::UnusableRekey, entropy);
             }
             RekeyError::UnknownSpi { announced: false }
             | RekeyError::Header
@@ -286,21 +316,23 @@ impl Membership {
     fn handle_exclusion(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.events.push_back(MemberEventKind::Excluded);
         self.note_exclusion();
-        let delay = jitter::up_to(self.settings.timing.jitter, entropy);
-        self.request_registration(now, RegistrationReason::Excluded, delay);
+        self.register_soon(now, RegistrationReason::Excluded, entropy);
     }
 
     /// Everybody is to register again, and nobody's keys end by that: they go on until those of the new epoch are in use.
     fn handle_new_epoch(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let delay = jitter::up_to(self.settings.timing.jitter, entropy);
-        self.request_registration(now, RegistrationReason::NewEpoch, delay);
+        self.register_soon(now, RegistrationReason::NewEpoch, entropy);
     }
 
-    fn reject_policy(&mut self, now: Instant, error: &UnusablePolicy, entropy: &mut dyn Entropy) {
+    pub(super) fn reject_policy(
+        &mut self,
+        now: Instant,
+        error: &dyn Display,
+        entropy: &mut dyn Entropy,
+    ) {
         self.events.push_back(MemberEventKind::PolicyUnusable {
             cause: error.to_string(),
         });
-        let delay = jitter::up_to(self.settings.timing.jitter, entropy);
-        self.request_registration(now, RegistrationReason::UnusableRekey, delay);
+        self.register_soon(now, RegistrationReason::UnusableRekey, entropy);
     }
 }

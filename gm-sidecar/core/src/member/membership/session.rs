@@ -3,18 +3,20 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use gdoi::wire::Traffic;
 use gikev2::Entropy;
 use gikev2::initiator::{Event, Initiator, InitiatorError, Refusal};
 use gikev2::rekey::RekeyError;
 
 use super::Membership;
 use super::keep_alive::LIVENESS;
+use super::protocol::{self, Registration};
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::jitter;
 
-/// An IKE SA and its key server.
+/// An IKE SA, or phase 1 of GDOI, and its key server.
 pub(super) struct Session {
-    pub(super) initiator: Initiator,
+    pub(super) initiator: protocol::Initiator,
     pub(super) key_server: SocketAddr,
     pub(super) local: SocketAddr,
     /// Whether an answer to a registration is awaited.
@@ -23,10 +25,22 @@ pub(super) struct Session {
     pub(super) reused: bool,
     /// When to ask whether the key server still has the IKE SA, if it is all that holds us in the group.
     pub(super) probe: Option<Instant>,
+    /// What the policy wants protected whose keys are awaited: GDOI brings them apart.
+    pub(super) offered: Vec<Traffic>,
+}
+
+impl Session {
+    /// For what only G-IKEv2 has: registering again, leaving, asking whether the key server is there.
+    pub(super) fn ike_sa(&mut self) -> Option<&mut Initiator> {
+        match &mut self.initiator {
+            protocol::Initiator::GIkev2(initiator) => Some(initiator),
+            protocol::Initiator::Gdoi(_) => None,
+        }
+    }
 }
 
 impl Membership {
-    /// Takes in a datagram that is not a GSA_REKEY. `local` is where it arrived; `unix_time` in
+    /// Takes in a datagram that is not a rekey. `local` is where it arrived; `unix_time` in
     /// seconds decides whether certificates are valid. What is not ours changes nothing.
     pub fn handle_datagram(
         &mut self,
@@ -64,64 +78,85 @@ impl Membership {
             };
             let key_server = session.key_server;
             match event {
-                Event::Registered(registration) => {
-                    session.registering = false;
-                    let (local, _) = session.initiator.addresses();
-                    self.note_path(now, local);
-                    self.handle_registered(now, local, key_server, *registration, entropy);
-                    let alone = self.registered.is_some() && self.receiver.is_none();
-                    if let Some(session) = &mut self.session {
-                        session.probe = alone.then(|| now + LIVENESS);
-                    }
+                protocol::Event::GIkev2(event) => {
+                    self.handle_ike_event(now, key_server, event, entropy)
                 }
-                Event::Refused(refusal) => {
-                    self.session = None;
-                    self.handle_refused(now, key_server, refusal, entropy);
+                protocol::Event::Gdoi(event) => {
+                    self.handle_gdoi_event(now, key_server, event, entropy)
                 }
-                Event::Unusable(rule) => {
-                    // Every key server would answer the same. This one has been told.
-                    session.registering = false;
-                    let refused = session.initiator.take_refused_policy();
-                    self.hold_back(now, refused.as_ref());
-                    self.give_up_for_now(now, key_server, describe(&InitiatorError::Keys(rule)));
-                }
-                Event::Failed(error) => {
-                    let awaited = session.registering;
-                    let reused = session.reused;
-                    self.session = None;
-                    if awaited && reused {
-                        // The key server may be gone together with its IKE SA: start over.
-                        self.wanted = self.servers.current();
-                    } else if awaited {
-                        self.fail_attempt(now, key_server, kind(&error), describe(&error), entropy);
-                    } else {
-                        self.handle_lost_ike_sa(now, entropy);
-                    }
-                }
-                Event::Deleted => {
-                    let awaited = session.registering;
-                    self.session = None;
-                    if awaited {
-                        let cause = "the key server ended the IKE SA".to_owned();
-                        let kind = FailureKind::KeyServerNotReady;
-                        self.fail_attempt(now, key_server, kind, cause, entropy);
-                    } else {
-                        self.handle_lost_ike_sa(now, entropy);
-                    }
-                }
-                Event::Rekeyed(rekey) => self.handle_inband(now, *rekey, entropy),
-                Event::RekeyUnusable(rule) => {
-                    let refused = session.initiator.take_refused_policy();
-                    self.hold_back(now, refused.as_ref());
-                    self.handle_unusable_inband(now, &RekeyError::Content(rule), entropy);
-                }
-                Event::Left => self.events.push_back(MemberEventKind::Left),
-                Event::Authenticated { .. } => {}
             }
         }
     }
 
-    fn handle_refused(
+    fn handle_ike_event(
+        &mut self,
+        now: Instant,
+        key_server: SocketAddr,
+        event: Event,
+        entropy: &mut dyn Entropy,
+    ) {
+        let Some(session) = &mut self.session else {
+            return;
+        };
+        match event {
+            Event::Registered(registration) => {
+                session.registering = false;
+                let local = session.initiator.local();
+                self.note_path(now, local);
+                let registration = Registration::GIkev2(registration);
+                self.handle_registered(now, local, key_server, registration, entropy);
+                let alone = self.registered.is_some() && self.receiver.is_none();
+                if let Some(session) = &mut self.session {
+                    session.probe = alone.then(|| now + LIVENESS);
+                }
+            }
+            Event::Refused(refusal) => {
+                self.session = None;
+                self.handle_refused(now, key_server, refusal, entropy);
+            }
+            Event::Unusable(rule) => {
+                // Every key server would answer the same. This one has been told.
+                session.registering = false;
+                let refused = session.ike_sa().and_then(Initiator::take_refused_policy);
+                self.hold_back(now, refused.as_ref());
+                self.give_up_for_now(now, key_server, describe(&InitiatorError::Keys(rule)));
+            }
+            Event::Failed(error) => {
+                let awaited = session.registering;
+                let reused = session.reused;
+                self.session = None;
+                if awaited && reused {
+                    // The key server may be gone together with its IKE SA: start over.
+                    self.wanted = self.servers.current();
+                } else if awaited {
+                    self.fail_attempt(now, key_server, kind(&error), describe(&error), entropy);
+                } else {
+                    self.handle_lost_ike_sa(now, entropy);
+                }
+            }
+            Event::Deleted => {
+                let awaited = session.registering;
+                self.session = None;
+                if awaited {
+                    let cause = "the key server ended the IKE SA".to_owned();
+                    let kind = FailureKind::KeyServerNotReady;
+                    self.fail_attempt(now, key_server, kind, cause, entropy);
+                } else {
+                    self.handle_lost_ike_sa(now, entropy);
+                }
+            }
+            Event::Rekeyed(rekey) => self.handle_inband(now, *rekey, entropy),
+            Event::RekeyUnusable(rule) => {
+                let refused = session.ike_sa().and_then(Initiator::take_refused_policy);
+                self.hold_back(now, refused.as_ref());
+                self.handle_unusable_inband(now, &RekeyError::Content(rule), entropy);
+            }
+            Event::Left => self.events.push_back(MemberEventKind::Left),
+            Event::Authenticated { .. } => {}
+        }
+    }
+
+    pub(super) fn handle_refused(
         &mut self,
         now: Instant,
         key_server: SocketAddr,

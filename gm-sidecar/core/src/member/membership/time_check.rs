@@ -9,6 +9,7 @@ use gikev2::exchange::datagram::{NAT_TRAVERSAL_PORT, with_marker, without_marker
 use gikev2::{Entropy, Transmit};
 
 use super::Membership;
+use super::protocol::Receiver;
 use crate::member::pseudotime::PATIENCE;
 
 /// How often a question without an answer is repeated, each time as a new one.
@@ -79,9 +80,10 @@ impl Membership {
         let nonce = u64::from_be_bytes(nonce);
         let estimate = self.pseudotime.get();
         let estimate_ms = estimate.map_or(0, |estimate| estimate.milliseconds_at(now));
-        let receiver = self.receiver.as_ref();
-        let question = receiver.and_then(|receiver| receiver.ask_pseudotime(nonce, estimate_ms));
-        let Some(message) = question else {
+        let Some(Receiver::GIkev2(receiver)) = &self.receiver else {
+            return;
+        };
+        let Some(message) = receiver.ask_pseudotime(nonce, estimate_ms) else {
             return;
         };
         self.transmits.push_back(Transmit {
@@ -106,7 +108,9 @@ impl Membership {
         remote: SocketAddr,
         datagram: &[u8],
     ) {
-        let (Some(question), Some(receiver)) = (&self.time_question, &self.receiver) else {
+        let (Some(question), Some(Receiver::GIkev2(receiver))) =
+            (&self.time_question, &self.receiver)
+        else {
             return;
         };
         let Some(milliseconds) = without_marker(local, remote, datagram)

@@ -1,0 +1,247 @@
+//! Members that get their keys by GDOI: from our key servers, and from that of Cisco's reference implementation.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use crds::admin::request::RekeyRequest;
+use e2e::rig::{Rig, root};
+use e2e::traffic::Traffic;
+use processes::Daemon;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::interop_gdoid::peers;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const KEY: &str = "a-secret-for-tests";
+const MEMBERS: [&str; 2] = ["m-1", "m-2"];
+
+/// The first YAML of a page for users.
+fn from_page(name: &str) -> String {
+    let pages = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/how-to");
+    let text = fs::read_to_string(pages.join(name)).expect("the page");
+    let (_, block) = text.split_once("```yaml\n").expect("a block");
+    block.split_once("```").expect("its end").0.to_owned()
+}
+
+fn address(rig: &Rig, node: &str) -> String {
+    let node = rig.lab.node(node).expect("a node");
+    node.addresses.ipv4.to_string()
+}
+
+fn group(rig: &Rig, member: &str) -> Value {
+    rig.member(member).expect("status")["groups"][0].take()
+}
+
+/// Starts a member again, with the configuration of the page and `more`, until its group is as `wanted`.
+fn restart(rig: &mut Rig, member: &str, group_id: u32, more: &str, wanted: fn(&Value) -> bool) {
+    rig.kill(member).expect("killed");
+    let servers = rig.lab.key_servers();
+    let servers = servers.map(|node| format!("\"{}:848\"", node.addresses.ipv4));
+    let servers = servers.collect::<Vec<_>>().join(", ");
+    let node = rig.lab.node(member).expect("a member");
+    let socket = node.control_socket.as_ref().expect("a socket").display();
+    let mut text = from_page("gdoi-key-servers.md")
+        .replace(
+            "name: edge",
+            &format!("name: {member}\ncontrolSocket: {socket}"),
+        )
+        .replace("groupID: 1234", &format!("groupID: {group_id}"))
+        .replace("\"192.0.2.10:848\", \"192.0.2.11:848\"", &servers);
+    if !more.is_empty() {
+        let allowed = text.find("allowClear").expect("it")..text.find("groups:").expect("it");
+        text.replace_range(allowed, more);
+    }
+    fs::write(&node.configuration, text).expect("written");
+    let key = node.configuration.with_file_name("psk.key");
+    fs::write(key, hex::encode(KEY)).expect("written");
+    rig.start_until(member, "an answer by GDOI", |status| {
+        wanted(&status["groups"][0])
+    })
+    .expect("a member that runs");
+    rig.lab.save().expect("the lab knows its processes");
+    assert_eq!(group(rig, member)["protocol"], "GDOI");
+}
+
+fn join(rig: &mut Rig, group_id: u32) {
+    for member in MEMBERS {
+        restart(rig, member, group_id, "", |it| it["registered"] == true);
+        rig.heal(member).expect("ready");
+    }
+}
+
+/// Runs `steps` under traffic between these members: nothing is lost, and nothing is unencrypted.
+fn under_traffic(rig: &Rig, pairs: &[(&str, &str)], keys: usize, steps: impl FnOnce()) {
+    let watch = rig.watch().expect("capture");
+    let start = |(from, to): &(&str, &str)| rig.traffic(from, to, 200).expect("traffic");
+    let flows: Vec<Traffic> = pairs.iter().map(start).collect();
+    steps();
+    for flow in flows {
+        let report = flow.stop().expect("traffic");
+        println!("{report:?}");
+        assert!(
+            report.sent > 0 && report.lost() == 0 && report.refused == 0,
+            "{report:?}"
+        );
+    }
+    let audit = watch.finish().expect("capture");
+    println!("{audit:?}");
+    assert!(
+        audit.is_clean() && audit.raw_esp > 0 && audit.spis >= keys,
+        "{audit:?}"
+    );
+}
+
+#[test]
+fn members_of_both_protocols_follow_the_rekeys_of_our_key_servers_and_their_fail_over() {
+    if !root() {
+        return;
+    }
+    let mut rig = Rig::up_text(&from_page("routers.md"), "pull-own", Some(3)).expect("lab");
+    for node in rig.lab.key_servers() {
+        let path = node.configuration.with_file_name("psk.yaml");
+        let mut keys = fs::read_to_string(&path).expect("keys of the others");
+        for member in MEMBERS {
+            let (own, digits) = (address(&rig, member), hex::encode(KEY));
+            let entry = format!("- identity: {{ type: Address, value: {own} }}\n  key: {digits}\n");
+            keys = format!("{}\n{entry}", keys.trim_end());
+        }
+        fs::write(&path, keys).expect("written");
+    }
+    join(&mut rig, 200);
+    assert_eq!(group(&rig, "m-3")["protocol"], "G-IKEv2");
+    let pairs = [("m-1", "m-2"), ("m-2", "m-3"), ("m-3", "m-1")];
+    under_traffic(&rig, &pairs, 2, || {
+        let rekey = || rig.rekey_and_wait(&RekeyRequest::default());
+        rekey().expect("a rekey");
+        let (primary, _) = rig.primary().expect("a primary");
+        rig.kill(&primary).expect("killed");
+        rekey().expect("a rekey of the next primary");
+    });
+    for member in MEMBERS {
+        let group = group(&rig, member);
+        assert_eq!(group["registrations"], 1, "{group}");
+        assert!(group["rekeysAccepted"].as_u64() >= Some(2), "{group}");
+    }
+}
+
+/// The reference implementation in the place of one of our key servers. It ends with the test.
+struct Gdoid {
+    _process: Daemon,
+    folder: TempDir,
+}
+
+impl Gdoid {
+    /// With all traffic in its policy, and these further changes of its configuration.
+    fn start(peers: &Path, rig: &Rig, node: &str, changes: &[(&str, &str)]) -> Self {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let home = folder.path();
+        processes::run(Command::new(peers.join("build.sh")).arg(home)).expect("built");
+        let key = "openssl genrsa -traditional 2048 | openssl rsa -traditional -outform DER -out rekey.der";
+        processes::run(Command::new("sh").args(["-c", key]).current_dir(home)).expect("a key");
+        let mut text = fs::read_to_string(peers.join("config/key-server.conf")).expect("its own");
+        let addresses = ["m-1", "m-2", node].map(|node| address(rig, node));
+        let common = [
+            ("10.1.0.0", "0.0.0.0"),
+            ("10.2.0.0", "0.0.0.0"),
+            ("255.255.0.0", "0.0.0.0"),
+            ("10.99.0.11", &addresses[0]),
+            ("10.99.0.12", &addresses[1]),
+            ("10.99.0.1", &addresses[2]),
+        ];
+        for (from, to) in common.iter().chain(changes) {
+            assert!(text.contains(from), "{from} is not in the configuration");
+            text = text.replace(from, to);
+        }
+        fs::write(home.join("conf"), text).expect("written");
+        for file in ["conf", "rekey.der"] {
+            // It refuses files that others can read.
+            fs::set_permissions(home.join(file), Permissions::from_mode(0o600)).expect("ours");
+        }
+        rig.kill_key_servers().expect("killed");
+        let namespace = &rig.lab.node(node).expect("a node").namespace;
+        let mut command = processes::inside(namespace, home.join("gdoid"));
+        command.args(["-n", "-d", "-p848", "-DA=99", "-ffifo", "-cconf"]);
+        let process = Daemon::start(command.current_dir(home), &home.join("log"));
+        Self {
+            _process: process.expect("it starts"),
+            folder,
+        }
+    }
+
+    fn log(&self) -> String {
+        let log = fs::read(self.folder.path().join("log")).expect("a log");
+        String::from_utf8_lossy(&log).into_owned()
+    }
+}
+
+#[test]
+fn members_of_the_reference_key_server_exchange_traffic_through_its_multicast_rekeys() {
+    let Some(peers) = root().then(peers::peers).flatten() else {
+        return;
+    };
+    let mut rig = Rig::up_text(&from_page("routers.md"), "pull-theirs", Some(2)).expect("lab");
+    let sooner = [
+        ("REKEY_PERIOD=           5", "REKEY_PERIOD= 3"),
+        ("KEK_REKEY_PERIOD=       13", "KEK_REKEY_PERIOD= 10"),
+    ];
+    // Members ask the first key server in vain.
+    let gdoid = Gdoid::start(&peers, &rig, "ks-1", &sooner);
+    join(&mut rig, 1234);
+    let next_key = || {
+        let before = rig.active_spi("m-1").expect("status");
+        let changed = || {
+            let now = rig.active_spi("m-1")?;
+            Ok((now != before && now == rig.active_spi("m-2")?).then_some(()))
+        };
+        Rig::wait_for("the next key", LIMIT, changed).expect("a rekey");
+    };
+    // It sends each rekey once, perhaps while a member was joining the multicast address.
+    next_key();
+    under_traffic(&rig, &[("m-1", "m-2"), ("m-2", "m-1")], 5, || {
+        // Longer than a KEK lasts. It replaces that at its very end, so members register again before.
+        (0..5).for_each(|_| next_key());
+    });
+    for member in MEMBERS {
+        let group = group(&rig, member);
+        assert!(group["rekeysAccepted"].as_u64() >= Some(5), "{group}");
+        let log = rig.lab.node(member).expect("a member").log_tail(1000);
+        assert!(log.contains("new_rekey_sa=true"), "{log}");
+    }
+    let log = gdoid.log();
+    assert!(
+        log.contains("GOOD ACK") && !log.contains("BAD ACK"),
+        "{log}"
+    );
+}
+
+#[test]
+fn nothing_leaves_of_what_the_reference_key_server_wants_protected_by_a_cipher_that_we_lack() {
+    let Some(peers) = root().then(peers::peers).flatten() else {
+        return;
+    };
+    let mut rig = Rig::up_text(&from_page("routers.md"), "pull-cbc", Some(2)).expect("lab");
+    let cbc = ("TEK_Suite=              esp-gcm", "TEK_Suite= esp-cbc");
+    let _gdoid = Gdoid::start(&peers, &rig, "ks-0", &[cbc]);
+    restart(&mut rig, "m-1", 1234, "failureMode: FailOpen\n", |it| {
+        it["lastError"]
+            .as_str()
+            .is_some_and(|it| it.contains("AES-CBC"))
+    });
+    assert_eq!(group(&rig, "m-1")["reason"], "PolicyUnusable");
+    let watch = rig.watch().expect("capture");
+    let flow = rig.traffic("m-1", "m-2", 500).expect("traffic");
+    let tried = || Ok((flow.sent() > 200).then_some(()));
+    Rig::wait_for("packets", LIMIT, tried).expect("sent");
+    let (report, audit) = (
+        flow.stop().expect("traffic"),
+        watch.finish().expect("capture"),
+    );
+    assert!(
+        audit.is_clean() && report.received == 0,
+        "{report:?} {audit:?}"
+    );
+}

@@ -1,0 +1,259 @@
+//! GDOI (RFC 6407): what its registrations and rekeys say, handed to the membership as if G-IKEv2 had said it.
+//!
+//! Each registration has a phase 1 of its own: key servers forget the last one without a word. After a success it is left to the
+//! key server to delete it, as the reference implementation does, and the membership does not depend on it.
+
+mod terms;
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use gdoi::initiator::{Config, Event, InitiatorError};
+use gdoi::push::PushError;
+use gdoi::push::receiver::{Accepted, Received};
+use gdoi::wire::{ExchangeType, GroupPolicy, NotifyType, Traffic};
+use gikev2::Entropy;
+use gikev2::exchange::authentication::Credentials;
+use gikev2::exchange::delivery::Deletes;
+use gikev2::initiator::Refusal;
+use gikev2::wire::{Direction, GroupSecurityAssociation};
+
+use super::Membership;
+use super::protocol::{Initiator, Receiver, Registration};
+use super::rekeying::Update;
+use crate::esp::Spi;
+use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
+use crate::member::settings::GdoiNames;
+
+impl Membership {
+    /// `None` without a pre-shared key.
+    pub(super) fn gdoi_config(&self, names: &GdoiNames) -> Option<Config> {
+        let Credentials::PreSharedKey(key) = &self.settings.credentials else {
+            return None;
+        };
+        let mut config = Config::new(key.duplicate(), names.group.clone());
+        config.identity.clone_from(&names.member);
+        config.key_server_identities.clone_from(&names.key_servers);
+        config.retransmission = self.patience();
+        Some(config)
+    }
+
+    pub(super) fn handle_gdoi_event(
+        &mut self,
+        now: Instant,
+        key_server: SocketAddr,
+        event: Event,
+        entropy: &mut dyn Entropy,
+    ) {
+        match event {
+            Event::Policy(policy) => {
+                let Some(lack) = terms::lacks(&policy).next() else {
+                    return self.accept_offer(now, &policy, entropy);
+                };
+                self.end_phase1(entropy);
+                self.hold_back_traffic(now, traffic(&policy).collect());
+                self.give_up_for_now(now, key_server, lack.to_string());
+            }
+            Event::Registered(registration) => {
+                let Some(session) = &mut self.session else {
+                    return;
+                };
+                session.registering = false;
+                let local = session.initiator.local();
+                let kek = registration.policy.kek.iter();
+                let numbers: Vec<u16> = kek.flat_map(|kek| kek.ignored.clone()).collect();
+                if !numbers.is_empty() {
+                    self.events
+                        .push_back(MemberEventKind::AttributesIgnored { numbers });
+                }
+                let gsa = terms::gsa(&registration.policy, registration.keys.sender_ids.as_ref());
+                let registration = Registration::Gdoi(registration, gsa);
+                self.note_path(now, local);
+                self.handle_registered(now, local, key_server, registration, entropy);
+            }
+            Event::Refused(notified) => {
+                self.end_phase1(entropy);
+                self.handle_notified(now, key_server, notified, entropy);
+            }
+            Event::Failed(error) => {
+                let offered = self.session.take().map(|session| session.offered);
+                let unprotected = match &error {
+                    InitiatorError::Policy(_, named) => named.clone(),
+                    InitiatorError::Keys(_) => offered.unwrap_or_default(),
+                    _ => {
+                        let (kind, cause) = (kind(&error), error.to_string());
+                        return self.fail_attempt(now, key_server, kind, cause, entropy);
+                    }
+                };
+                self.hold_back_traffic(now, unprotected);
+                self.give_up_for_now(now, key_server, error.to_string());
+            }
+            Event::Deleted => {
+                if self.session.take().is_some_and(|it| it.registering) {
+                    let cause = "the key server deleted phase 1".to_owned();
+                    let kind = FailureKind::KeyServerNotReady;
+                    self.fail_attempt(now, key_server, kind, cause, entropy);
+                }
+            }
+        }
+    }
+
+    /// Asks for the keys of a policy that can be followed.
+    fn accept_offer(&mut self, now: Instant, policy: &GroupPolicy, entropy: &mut dyn Entropy) {
+        if let Some(session) = &mut self.session
+            && let Initiator::Gdoi(initiator) = &mut session.initiator
+        {
+            session.offered = traffic(policy).collect();
+            initiator.accept(now, self.settings.queues.count().into(), entropy);
+        }
+    }
+
+    /// Tells the key server that it need not wait for us.
+    fn end_phase1(&mut self, entropy: &mut dyn Entropy) {
+        if let Some(Initiator::Gdoi(mut initiator)) = self.session.take().map(|it| it.initiator) {
+            initiator.close(entropy);
+            self.transmits
+                .extend(std::iter::from_fn(|| initiator.poll_transmit()));
+        }
+    }
+
+    fn handle_notified(
+        &mut self,
+        now: Instant,
+        key_server: SocketAddr,
+        notified: NotifyType,
+        entropy: &mut dyn Entropy,
+    ) {
+        let refusal = match notified {
+            NotifyType::INVALID_ID_INFORMATION => Refusal::InvalidGroupId,
+            NotifyType::AUTHENTICATION_FAILED => Refusal::AuthorizationFailed,
+            _ => {
+                let kind = match notified {
+                    NotifyType::NO_PROPOSAL_CHOSEN => FailureKind::NoCommonAlgorithms,
+                    _ => FailureKind::KeyServerNotReady,
+                };
+                let cause = format!("the key server refused the registration with {notified}");
+                return self.fail_attempt(now, key_server, kind, cause, entropy);
+            }
+        };
+        self.handle_refused(now, key_server, refusal, entropy);
+    }
+
+    fn hold_back_traffic(&mut self, now: Instant, traffic: Vec<Traffic>) {
+        if !traffic.is_empty() {
+            self.hold_back(now, Some(&terms::to_protect(traffic)));
+        }
+    }
+
+    /// Takes in a GROUPKEY-PUSH; answers its acknowledgement, if the key server wants one.
+    pub(super) fn handle_push(
+        &mut self,
+        now: Instant,
+        message: &[u8],
+        entropy: &mut dyn Entropy,
+    ) -> Option<Vec<u8>> {
+        let Some(Receiver::Gdoi(receiver)) = &mut self.receiver else {
+            return None;
+        };
+        match receiver.handle(now, message) {
+            Ok(Received::Accepted(mut accepted)) => {
+                let acknowledgement = accepted.acknowledgement.take();
+                self.apply_push(now, *accepted, entropy);
+                acknowledgement
+            }
+            Ok(Received::Duplicate { acknowledgement }) => {
+                self.note_repeated_rekey();
+                acknowledgement
+            }
+            Err(error) => {
+                let refused = receiver.take_refused_traffic();
+                self.hold_back_traffic(now, refused);
+                self.note_refused_rekey(error.label(), error.to_string());
+                if matches!(error, PushError::Unreadable(_) | PushError::Content(_)) {
+                    self.register_soon(now, RegistrationReason::UnusableRekey, entropy);
+                }
+                None
+            }
+        }
+    }
+
+    /// Puts in force what can be followed of a PUSH, and holds back the traffic of the rest.
+    fn apply_push(&mut self, now: Instant, push: Accepted, entropy: &mut dyn Entropy) {
+        let keys = push.keys.teks.into_iter();
+        let data: Vec<_> = keys.map(|key| (key.spi, key.encryption)).collect();
+        let mut lacks = Vec::new();
+        let mut unprotected = Vec::new();
+        let gsa = push.policy.map(|mut policy| {
+            lacks.extend(terms::lacks(&policy));
+            let lacking = |spi| lacks.iter().any(|lack| lack.spi == Spi(spi));
+            let refused = policy.teks.extract_if(.., |tek| lacking(tek.spi.0));
+            unprotected.extend(refused.map(|tek| Traffic::from(&tek)));
+            // A policy may be repeated without its key.
+            let keyed = |spi| data.iter().any(|(known, _)| *known == spi);
+            let teks = &mut policy.teks;
+            teks.retain(|tek| keyed(tek.spi) || !self.knew(Spi(tek.spi.0)));
+            self.as_change(now, terms::gsa(&policy, None), entropy)
+        });
+        let update = Update {
+            message_id: push.sequence,
+            gsa,
+            data,
+            new_rekey_sa: push.new_kek.is_some(),
+            deletes: Deletes {
+                data: push.deletes.teks,
+                all_data: push.deletes.all_teks,
+                excluded: push.deletes.no_kek,
+            },
+        };
+        self.apply(now, update, entropy);
+        self.hold_back_traffic(now, unprotected);
+        if let Some(lack) = lacks.first() {
+            self.reject_policy(now, lack, entropy);
+        }
+    }
+
+    /// A PUSH says only what changes, and its direction is that of its own TEKs.
+    fn as_change(
+        &mut self,
+        now: Instant,
+        mut gsa: GroupSecurityAssociation,
+        entropy: &mut dyn Entropy,
+    ) -> GroupSecurityAssociation {
+        let group_wide = gsa.group_wide.get_or_insert_default();
+        let seconds = |delay: Duration| u16::try_from(delay.as_secs()).ok();
+        let (activation, deactivation) =
+            (self.policy.activation_delay, self.policy.deactivation_delay);
+        let stated = &mut group_wide.activation_delay_seconds;
+        *stated = stated.or(seconds(activation));
+        let stated = &mut group_wide.deactivation_delay_seconds;
+        *stated = stated.or(deactivation.and_then(seconds));
+        if group_wide.direction == Some(Direction::ReceiveOnly) && !self.policy.is_receive_only() {
+            // It may not hold for other flows, which would then leave unencrypted. A registration names them all.
+            group_wide.direction = None;
+            self.register_soon(now, RegistrationReason::UnusableRekey, entropy);
+        }
+        gsa
+    }
+}
+
+fn traffic(policy: &GroupPolicy) -> impl Iterator<Item = Traffic> {
+    policy.teks.iter().map(Traffic::from)
+}
+
+/// Key servers meet most failures with silence, so the message that stayed unanswered must tell.
+fn kind(error: &InitiatorError) -> FailureKind {
+    let InitiatorError::NoAnswer {
+        exchange,
+        message,
+        notified,
+    } = *error
+    else {
+        return FailureKind::ProtocolError;
+    };
+    match (exchange, message, notified) {
+        (_, _, Some(NotifyType::NO_PROPOSAL_CHOSEN)) => FailureKind::NoCommonAlgorithms,
+        (ExchangeType::MAIN_MODE, 5, _) => FailureKind::AuthenticationFailed,
+        (ExchangeType::MAIN_MODE, ..) => FailureKind::KeyServerUnreachable,
+        _ => FailureKind::KeyServerNotReady,
+    }
+}

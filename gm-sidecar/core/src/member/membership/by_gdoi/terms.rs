@@ -1,0 +1,142 @@
+//! A policy of GDOI in the terms of G-IKEv2, as a third-party key server would state it, and what cannot be followed of it.
+
+use gdoi::wire::{
+    AddressPreservation, Direction, Encapsulation, Endpoint, EspTransform, GroupPolicy, KekPolicy,
+    SenderIds, TekPolicy, Traffic,
+};
+use gikev2::wire::{
+    self, DataSaPolicy, EncryptionId, GroupSecurityAssociation, GroupWidePolicy, PortRange,
+    RekeySaPolicy, SaPolicy, TrafficSelector, Transform,
+};
+
+use crate::esp::Spi;
+use crate::ip::protocol::UDP;
+
+/// Where rekeys go if their policy names no port (RFC 6407 §2.2).
+const PORT: u16 = 848;
+
+/// A TEK that this member cannot use.
+#[derive(Debug, thiserror::Error)]
+#[error("SA {spi}: {problem}")]
+pub(super) struct Lack {
+    pub(super) spi: Spi,
+    /// What the key server asks for, and the remedy.
+    problem: &'static str,
+}
+
+/// The TEKs of `policy` that cannot be used.
+pub(super) fn lacks(policy: &GroupPolicy) -> impl Iterator<Item = Lack> {
+    policy.teks.iter().filter_map(|tek| {
+        Some(Lack {
+            spi: Spi(tek.spi.0),
+            problem: problem(tek, &policy.teks)?,
+        })
+    })
+}
+
+fn problem(tek: &TekPolicy, all: &[TekPolicy]) -> Option<&'static str> {
+    Some(if !matches!(tek.transform, EspTransform::AesGcm(_)) {
+        "AES-CBC with HMAC is not supported; choose AES-GCM at the key server"
+    } else if tek.encapsulation != Encapsulation::Tunnel {
+        "transport mode is not supported; choose tunnel mode at the key server"
+    } else if tek.address_preservation != AddressPreservation::Both {
+        "the outer header always repeats both addresses; let the key server preserve source and destination"
+    } else if all.iter().filter(|other| other.spi == tek.spi).count() > 1 {
+        "several rules share this key of AES-GCM; the key server must give each its own (RFC 6407 §3.5)"
+    } else if tek.direction == Direction::Receive && !only_receives(all) {
+        "it is for receiving only and others are not; give all SAs of the group one direction"
+    } else {
+        return None;
+    })
+}
+
+fn only_receives(teks: &[TekPolicy]) -> bool {
+    teks.iter().all(|tek| tek.direction == Direction::Receive)
+}
+
+/// The same as `policy`, of which nothing [`lacks`].
+pub(super) fn gsa(policy: &GroupPolicy, senders: Option<&SenderIds>) -> GroupSecurityAssociation {
+    let delays = policy.group_wide.unwrap_or_default();
+    let direction = if only_receives(&policy.teks) {
+        wire::Direction::ReceiveOnly
+    } else {
+        wire::Direction::Both
+    };
+    let rekey = policy.kek.iter().map(rekey_policy).map(SaPolicy::Rekey);
+    let data = policy.teks.iter().map(data_policy).map(SaPolicy::Data);
+    GroupSecurityAssociation {
+        policies: rekey.chain(data).collect(),
+        group_wide: Some(GroupWidePolicy {
+            activation_delay_seconds: delays.activation_delay_seconds,
+            deactivation_delay_seconds: delays.deactivation_delay_seconds,
+            sender_id_bits: senders.map(|senders| senders.bits.into()),
+            direction: (!policy.teks.is_empty()).then_some(direction),
+            ..GroupWidePolicy::default()
+        }),
+    }
+}
+
+/// A policy that has this traffic encrypted, and does not say how.
+pub(super) fn to_protect(traffic: impl IntoIterator<Item = Traffic>) -> GroupSecurityAssociation {
+    let policy = |traffic| SaPolicy::Data(esp(wire::Spi::ZERO, traffic, Vec::new()));
+    GroupSecurityAssociation {
+        policies: traffic.into_iter().map(policy).collect(),
+        group_wide: Some(GroupWidePolicy {
+            direction: Some(wire::Direction::Both),
+            ..GroupWidePolicy::default()
+        }),
+    }
+}
+
+/// As far as it says where rekeys arrive; the rest is the receiver's business.
+fn rekey_policy(kek: &KekPolicy) -> RekeySaPolicy {
+    let port = Some(kek.destination.port).filter(|port| *port != 0);
+    let destination = Endpoint {
+        port: port.unwrap_or(PORT),
+        ..kek.destination
+    };
+    RekeySaPolicy {
+        spi: kek.spi,
+        source: selector(UDP, kek.source),
+        destination: selector(UDP, destination),
+        transforms: Vec::new(),
+        lifetime_seconds: Some(kek.lifetime_seconds),
+        initial_message_id: None,
+        next_spis: Vec::new(),
+        unknown: Vec::new(),
+    }
+}
+
+fn data_policy(tek: &TekPolicy) -> DataSaPolicy {
+    let transforms = match tek.transform {
+        EspTransform::AesGcm(length) => {
+            let bits = u16::try_from(length.octets() * 8).ok();
+            vec![Transform::encryption(EncryptionId::AES_GCM_16, bits)]
+        }
+        // Without a cipher it is never installed.
+        EspTransform::AesCbc(..) => Vec::new(),
+    };
+    DataSaPolicy {
+        lifetime_seconds: Some(tek.lifetime_seconds),
+        lifetime_kilobytes: tek.lifetime_kilobytes.filter(|it| *it != 0).map(u64::from),
+        encapsulation: Some(wire::Encapsulation::Raw),
+        ..esp(tek.spi, tek.into(), transforms)
+    }
+}
+
+fn esp(spi: wire::Spi, traffic: Traffic, transforms: Vec<Transform>) -> DataSaPolicy {
+    let source = selector(traffic.protocol, traffic.source);
+    let destination = selector(traffic.protocol, traffic.destination);
+    DataSaPolicy::esp(spi, source, destination, transforms)
+}
+
+fn selector(protocol: u8, endpoint: Endpoint) -> TrafficSelector {
+    TrafficSelector {
+        protocol,
+        ports: match endpoint.port {
+            0 => PortRange::ANY,
+            port => PortRange::single(port),
+        },
+        addresses: endpoint.addresses,
+    }
+}

@@ -1,0 +1,225 @@
+//! What a membership asks of its protocol, whichever that is: an exchange with a key server, what it grants, and the keys of
+//! rekeys.
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use gikev2::exchange::proposal::IkeProposal;
+use gikev2::wire::{GroupSecurityAssociation, Identification, Spi};
+use gikev2::{Entropy, Secret, Transmit};
+
+/// The same words for both protocols.
+macro_rules! either {
+    ($value:expr, $it:ident => $then:expr) => {
+        match $value {
+            Self::GIkev2($it) => $then,
+            Self::Gdoi($it) => $then,
+        }
+    };
+}
+
+/// Our end of a registration.
+pub(super) enum Initiator {
+    GIkev2(Box<gikev2::initiator::Initiator>),
+    Gdoi(Box<gdoi::initiator::Initiator>),
+}
+
+/// What an [`Initiator`] tells.
+pub(super) enum Event {
+    GIkev2(gikev2::initiator::Event),
+    Gdoi(gdoi::initiator::Event),
+}
+
+impl Initiator {
+    pub(super) fn handle_datagram(
+        &mut self,
+        now: Instant,
+        unix_time: u64,
+        local: SocketAddr,
+        remote: SocketAddr,
+        datagram: &[u8],
+        entropy: &mut dyn Entropy,
+    ) {
+        match self {
+            Self::GIkev2(it) => {
+                it.handle_datagram(now, unix_time, local, remote, datagram, entropy);
+            }
+            Self::Gdoi(it) => it.handle_datagram(now, local, remote, datagram, entropy),
+        }
+    }
+
+    pub(super) fn handle_timeout(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        either!(self, it => it.handle_timeout(now, entropy));
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        either!(self, it => it.poll_timeout())
+    }
+
+    pub(super) fn poll_transmit(&mut self) -> Option<Transmit> {
+        either!(self, it => it.poll_transmit())
+    }
+
+    pub(super) fn poll_event(&mut self) -> Option<Event> {
+        match self {
+            Self::GIkev2(it) => it.poll_event().map(Event::GIkev2),
+            Self::Gdoi(it) => it.poll_event().map(Event::Gdoi),
+        }
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        either!(self, it => it.is_closed())
+    }
+
+    /// Our address and port, which NAT traversal changes.
+    pub(super) fn local(&self) -> SocketAddr {
+        either!(self, it => it.addresses().0)
+    }
+}
+
+/// What a key server granted.
+pub(super) enum Registration {
+    GIkev2(Box<gikev2::initiator::Registration>),
+    /// With its policy in the terms of G-IKEv2.
+    Gdoi(Box<gdoi::initiator::Registration>, GroupSecurityAssociation),
+}
+
+impl Registration {
+    pub(super) fn gsa(&self) -> &GroupSecurityAssociation {
+        match self {
+            Self::GIkev2(it) => &it.gsa,
+            Self::Gdoi(_, gsa) => gsa,
+        }
+    }
+
+    /// Keying material of a TEK.
+    pub(super) fn key(&self, spi: Spi) -> Option<&Secret> {
+        match self {
+            Self::GIkev2(it) => it.data.iter().find(|key| key.0 == spi).map(|key| &key.1),
+            Self::Gdoi(it, _) => {
+                let key = it.keys.teks.iter().find(|key| key.spi == spi);
+                key.map(|key| &key.encryption)
+            }
+        }
+    }
+
+    pub(super) fn sender_ids(&self) -> &[u32] {
+        match self {
+            Self::GIkev2(it) => &it.sender_ids,
+            Self::Gdoi(it, _) => it.keys.sender_ids.as_ref().map_or(&[], |ids| &ids.values),
+        }
+    }
+
+    pub(super) fn has_rekey_sa(&self) -> bool {
+        match self {
+            Self::GIkev2(it) => it.rekey.is_some(),
+            Self::Gdoi(it, _) => it.keys.kek.is_some(),
+        }
+    }
+
+    /// Who the key server proved to be.
+    pub(super) fn peer(&self) -> &Identification {
+        match self {
+            Self::GIkev2(it) => &it.peer,
+            Self::Gdoi(it, _) => &it.peer,
+        }
+    }
+
+    pub(super) fn proposal(&self) -> Option<IkeProposal> {
+        match self {
+            Self::GIkev2(it) => Some(it.proposal),
+            Self::Gdoi(..) => None,
+        }
+    }
+
+    /// Hands its Rekey SA to `receiver`. That goes on with what it holds if it is of the same key servers, and they have not
+    /// gone back (`behind`). Nothing changes with an error.
+    pub(super) fn hand_over(
+        &mut self,
+        now: Instant,
+        receiver: &mut Option<Receiver>,
+        behind: bool,
+    ) -> Result<(), String> {
+        let goes_on = self.has_rekey_sa() && !behind;
+        match (self, &mut *receiver) {
+            (Self::GIkev2(it), Some(Receiver::GIkev2(known))) if goes_on => {
+                known.handle_registration(now, it).map_err(text)?;
+            }
+            // Key servers with another KEK may not know of each other. Under the TEKs that the earlier ones still send, our
+            // new Sender-IDs would be those of other members.
+            (Self::Gdoi(it, _), Some(Receiver::Gdoi(known))) if goes_on && known.knows(it) => {
+                known.handle_registration(now, it).map_err(text)?;
+            }
+            (Self::GIkev2(it), _) => {
+                let new = gikev2::rekey::receiver::Receiver::from_registration(now, it);
+                *receiver = new.map_err(text)?.map(Box::new).map(Receiver::GIkev2);
+            }
+            (Self::Gdoi(it, _), _) => {
+                let new = gdoi::push::receiver::Receiver::from_registration(now, it);
+                *receiver = new.map_err(text)?.map(Box::new).map(Receiver::Gdoi);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}
+
+/// The Rekey SAs of a group; GDOI calls them KEKs.
+pub(super) enum Receiver {
+    GIkev2(Box<gikev2::rekey::receiver::Receiver>),
+    Gdoi(Box<gdoi::push::receiver::Receiver>),
+}
+
+/// How far the rekeys have come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Position {
+    GIkev2(gikev2::rekey::receiver::Position),
+    Gdoi(gdoi::push::receiver::Position),
+}
+
+impl Receiver {
+    /// Whether a rekey (without non-ESP marker) names one of them.
+    pub(super) fn owns(&self, message: &[u8]) -> bool {
+        self.speaks(message) && either!(self, it => it.owns(message))
+    }
+
+    /// Whether a message is of this protocol: a group may send its rekeys in both to one multicast address.
+    pub(super) fn speaks(&self, message: &[u8]) -> bool {
+        matches!(self, Self::Gdoi(_)) == gdoi::wire::is_message(message)
+    }
+
+    pub(super) fn handle_timeout(&mut self, now: Instant) {
+        either!(self, it => it.handle_timeout(now));
+    }
+
+    pub(super) fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
+        either!(self, it => it.poll_timeout())
+    }
+
+    /// When the newest one in force ends.
+    pub(super) fn expires(&self) -> Option<Instant> {
+        match self {
+            Self::GIkev2(it) => it.expires(),
+            Self::Gdoi(it) => it.current().map(|(_, end)| end),
+        }
+    }
+
+    pub(super) fn position(&self) -> Option<Position> {
+        match self {
+            Self::GIkev2(it) => it.position().map(Position::GIkev2),
+            Self::Gdoi(it) => it.progress().map(Position::Gdoi),
+        }
+    }
+
+    /// Whether more arrived here than `registration` knows of.
+    pub(super) fn is_ahead_of(&self, registration: &Registration) -> bool {
+        match (self, registration) {
+            (Self::GIkev2(it), Registration::GIkev2(registration)) => it.is_ahead_of(registration),
+            (Self::Gdoi(it), Registration::Gdoi(registration, _)) => it.is_ahead_of(registration),
+            _ => false,
+        }
+    }
+}
