@@ -88,12 +88,31 @@ pub enum ImportCommand {
     /// Cisco IOS and IOS XE: `show running-config` of key servers and group members
     #[command(
         name = "cisco-ios",
-        after_help = "Notes about what was not carried over go to standard error, and into the YAML as comments.\n\nExample:\n  kubectl getvpn import cisco-ios ks-1.cfg gm-*.cfg > groups.yaml"
+        after_help = "Notes about what was not carried over go to standard error, and into the YAML as comments.\n\nExamples:\n  kubectl getvpn import cisco-ios ks-1.cfg gm-*.cfg > groups.yaml\n  kubectl getvpn import cisco-ios ks-1.cfg gm-*.cfg --keep-routers routers --key-server 192.0.2.10 > groups.yaml"
     )]
     CiscoIos {
         /// Configurations
         #[arg(required = true)]
         files: Vec<PathBuf>,
+        /// Create groups that the routers can join by GDOI; write their new keys and their commands into this new directory
+        #[arg(long, value_name = "DIRECTORY", requires = "key_servers")]
+        keep_routers: Option<PathBuf>,
+        /// IPv4 address of a new key server; repeat it, or separate several by commas
+        #[arg(
+            long = "key-server",
+            value_name = "ADDRESS",
+            value_delimiter = ',',
+            requires = "keep_routers"
+        )]
+        key_servers: Vec<std::net::Ipv4Addr>,
+        /// IPv4 address from which a router registers whose configuration is not among the files; repeat it, or separate several by commas
+        #[arg(
+            long = "router",
+            value_name = "ADDRESS",
+            value_delimiter = ',',
+            requires = "keep_routers"
+        )]
+        routers: Vec<std::net::Ipv4Addr>,
     },
 }
 

@@ -1,23 +1,20 @@
 //! Runs one command of the command line.
 
 mod cluster;
+mod import;
 #[cfg(target_os = "linux")]
 mod lab;
 
-use std::fs::File;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use runtime::text;
 
 use crate::cli::completion::{self, Completer};
 use crate::cli::{Arguments, Command, ImportCommand, Output};
 use crate::cluster::error::ClusterError;
 use crate::explain::{Question, explain};
-use crate::import::cisco_ios;
+use crate::import::cisco_ios::Addresses;
 use testbed::error::LabError;
-use testbed::manifests::read_octets;
 use testbed::resources::Resources;
 
 /// Exit code when a check of the command found something.
@@ -61,7 +58,18 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
             "a lab needs the network namespaces of Linux: run this command on a Linux host or in a Linux virtual machine"
                 .to_owned(),
         ))),
-        Command::Import(ImportCommand::CiscoIos { files }) => Ok(import(&files)?),
+        Command::Import(ImportCommand::CiscoIos {
+            files,
+            keep_routers,
+            key_servers,
+            routers,
+        }) => {
+            let addresses = Addresses {
+                key_servers,
+                routers,
+            };
+            Ok(import::run(&files, keep_routers.as_deref(), &addresses)?)
+        }
         Command::Explain {
             file,
             source,
@@ -106,38 +114,4 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
             Ok(ExitCode::SUCCESS)
         }
     }
-}
-
-/// Writes the resources to standard output and the notes to standard error.
-fn import(files: &[PathBuf]) -> Result<ExitCode, LabError> {
-    let names: Vec<String> = files
-        .iter()
-        .map(|file| file.display().to_string())
-        .collect();
-    let texts = files
-        .iter()
-        .map(|file| {
-            let read = File::open(file).and_then(read_octets);
-            read.map_err(LabError::file("read", file))
-        })
-        .collect::<Result<Vec<_>, _>>()?;
-    let texts = texts.iter().map(|octets| text::decode_ascii(octets));
-    let texts: Vec<_> = texts.collect();
-    let sources: Vec<cisco_ios::Source<'_>> = names
-        .iter()
-        .zip(&texts)
-        .map(|(name, text)| cisco_ios::Source { name, text })
-        .collect();
-    let import = cisco_ios::convert(&sources);
-    for note in &import.notes {
-        runtime::complain!("{note}");
-    }
-    if import.is_empty() {
-        return Err(LabError::Usage(format!(
-            "no GET VPN was found in {}: is it the output of `show running-config`?",
-            names.join(", ")
-        )));
-    }
-    say_text!("{}", import.yaml());
-    Ok(ExitCode::SUCCESS)
 }

@@ -1,5 +1,7 @@
 //! Cisco's reference implementation of GDOI as one more member of a group.
 
+mod imported;
+
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;

@@ -37,6 +37,8 @@ pub(super) struct Device {
     pub(super) local_addresses: BTreeMap<String, String>,
     /// Interfaces with a crypto map.
     pub(super) interfaces: Vec<Interface>,
+    /// Interfaces without one.
+    pub(super) other_interfaces: Vec<Interface>,
     /// `crypto ipsec security-association lifetime seconds`.
     pub(super) lifetime_seconds: Option<(usize, i64)>,
     /// `crypto ipsec security-association lifetime kilobytes`; `None` for `disable`.
@@ -108,6 +110,8 @@ pub(super) struct Ike {
     pub(super) profiles: BTreeMap<String, bool>,
     /// Lines with a pre-shared key.
     pub(super) pre_shared_keys: Vec<usize>,
+    /// Peers that have a `crypto isakmp key` for their address alone.
+    pub(super) peers: Vec<Ipv4Addr>,
     /// `crypto isakmp identity`: the word.
     pub(super) identity: Option<String>,
     /// `crypto isakmp keepalive`.
@@ -147,6 +151,10 @@ pub(super) struct Keepalive {
 pub(super) struct Group {
     pub(super) line: usize,
     pub(super) name: String,
+    /// The command that opens it.
+    pub(super) command: String,
+    /// Commands of a member that name its key servers, or limit its protocol and algorithms.
+    pub(super) ties: Vec<String>,
     /// `identity`.
     pub(super) identity: Option<GroupIdentity>,
     /// `server local`: this router is a key server.
@@ -184,6 +192,8 @@ pub(super) struct Server {
     pub(super) retransmit: Option<(usize, i64, i64)>,
     /// `rekey authentication mypubkey rsa`: label.
     pub(super) signing_key: Option<(usize, String)>,
+    /// `rekey acknowledgement interoperable`: members acknowledge as RFC 8263 says.
+    pub(super) standard_acknowledgements: bool,
     /// `authorization address`: access list.
     pub(super) authorization_address: Option<(usize, String)>,
     /// `authorization identity`: crypto identity.
@@ -231,6 +241,8 @@ pub(super) struct CryptoMap {
     pub(super) line: usize,
     /// Name of the map.
     pub(super) name: String,
+    /// The command that opens the entry.
+    pub(super) command: String,
     /// `set group`.
     pub(super) group: Option<String>,
     /// `match address`: the member's own list.
@@ -247,12 +259,15 @@ pub(super) struct FailClose {
     pub(super) list: Option<(usize, String)>,
 }
 
-/// An interface with a crypto map.
+/// An interface.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Interface {
     pub(super) line: usize,
     pub(super) name: String,
+    /// Empty when it has none.
     pub(super) crypto_map: String,
+    /// Its primary `ip address`.
+    pub(super) address: Option<Ipv4Addr>,
     /// VRF it is in.
     pub(super) vrf: Option<(usize, String)>,
     /// `tunnel protection`.

@@ -7,6 +7,8 @@
 //! Where the choice is between more and less traffic unencrypted, less is chosen, and a note says so. Two of the lists of
 //! IOS have other words than ours: in the list of a crypto map and in a fail-close list `permit` holds traffic back and
 //! `deny` lets it go unencrypted.
+//!
+//! [`convert_for_routers`] gives groups that the routers themselves can join, and the commands that move them there.
 
 mod address;
 mod convert;
@@ -23,6 +25,7 @@ mod service;
 mod statement;
 mod text;
 
+pub use convert::routers::{Addresses, Commands, Router};
 pub use note::{Note, Weight};
 
 use super::yaml::{Node, plain};
@@ -78,13 +81,7 @@ impl Import {
 /// configuration gives its policy, those of members give a GroupMember each.
 pub fn convert(sources: &[Source<'_>]) -> Import {
     let mut notes = note::Notes::default();
-    let devices: Vec<device::Device> = sources
-        .iter()
-        .map(|source| {
-            notes.open(source.name);
-            read::device(source, &mut notes)
-        })
-        .collect();
+    let devices = devices(sources, false, &mut notes);
     let objects = convert::objects(&devices, &mut notes);
     let mut import = Import {
         objects,
@@ -92,4 +89,45 @@ pub fn convert(sources: &[Source<'_>]) -> Import {
     };
     import.notes.extend(convert::judged(&import));
     import
+}
+
+/// Converts configurations into groups that admit members with GDOI, and gives the routers that are to join them.
+///
+/// # Errors
+/// Every reason why the result would leave traffic unencrypted that the old key servers protect, or would be refused.
+pub fn convert_for_routers(
+    sources: &[Source<'_>],
+    addresses: &Addresses,
+) -> Result<(Import, Vec<Router>), Vec<Note>> {
+    let mut notes = note::Notes::default();
+    let devices = devices(sources, true, &mut notes);
+    let (objects, routers) = convert::routers::objects(&devices, addresses, &mut notes);
+    let obstacles = notes.take_obstacles();
+    if !obstacles.is_empty() {
+        return Err(obstacles);
+    }
+    let mut import = Import {
+        objects,
+        notes: notes.finish(),
+    };
+    let (refusals, warnings): (Vec<Note>, Vec<Note>) = convert::judged(&import)
+        .into_iter()
+        .partition(|note| note.weight == Weight::Lost);
+    if !refusals.is_empty() {
+        return Err(refusals);
+    }
+    import.notes.extend(warnings);
+    Ok((import, routers))
+}
+
+fn devices(
+    sources: &[Source<'_>],
+    for_routers: bool,
+    notes: &mut note::Notes,
+) -> Vec<device::Device> {
+    let read = sources.iter().map(|source| {
+        notes.open(source.name);
+        read::device(source, for_routers, notes)
+    });
+    read.collect()
 }

@@ -55,6 +55,8 @@ pub(super) struct Notes {
     all: Vec<(usize, Note)>,
     /// What is said after everything else.
     last: Vec<Note>,
+    /// Reasons why there can be no result.
+    obstacles: Vec<Note>,
     /// Notes for which there was no room.
     dropped: usize,
 }
@@ -103,6 +105,26 @@ impl Notes {
             weight: Weight::Lost,
             message: one_line(message.as_ref()),
         });
+    }
+
+    /// Name of a source.
+    pub(super) fn name(&self, source: usize) -> &str {
+        self.sources.get(source).map_or("", String::as_str)
+    }
+
+    /// Adds a reason why there can be no result.
+    pub(super) fn refuse(&mut self, source: usize, line: usize, message: impl AsRef<str>) {
+        self.obstacles.push(Note {
+            source: self.name(source).to_owned(),
+            line,
+            weight: Weight::Lost,
+            message: one_line(message.as_ref()),
+        });
+    }
+
+    /// The reasons why there can be no result.
+    pub(super) fn take_obstacles(&mut self) -> Vec<Note> {
+        std::mem::take(&mut self.obstacles)
     }
 
     /// All notes, by source and line.

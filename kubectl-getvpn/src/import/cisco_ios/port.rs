@@ -104,6 +104,18 @@ pub(super) fn protocol(word: &str, ipv6: bool) -> Option<Option<u8>> {
     Some(Some(if ipv6 && *number == 1 { 58 } else { *number }))
 }
 
+/// The word for a protocol in an access list.
+pub(super) fn protocol_word(number: Option<u8>, ipv6: bool) -> String {
+    let Some(number) = number else {
+        return if ipv6 { "ipv6" } else { "ip" }.to_owned();
+    };
+    // Lists for IPv6 know few of the names.
+    let named = PROTOCOLS
+        .iter()
+        .find(|(_, known)| *known == number && (!ipv6 || matches!(number, TCP | UDP)));
+    named.map_or_else(|| number.to_string(), |(name, _)| (*name).to_owned())
+}
+
 /// The number of a port, by its number or its name in full.
 pub(super) fn port(word: &str) -> Option<u16> {
     word.parse().ok().or_else(|| {

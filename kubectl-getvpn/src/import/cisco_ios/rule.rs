@@ -9,7 +9,7 @@ use super::note::{Notes, Weight};
 use super::service::Service;
 
 /// Most rules that one list becomes.
-const MOST_RULES: usize = 10_000;
+pub(super) const MOST_RULES: usize = 10_000;
 /// Most ranges of ports in one rule of ours.
 const MOST_RANGES: usize = 16;
 /// Said of an entry that denies and cannot be carried over.
@@ -61,6 +61,17 @@ impl Rule {
             && self.destination == other.source
             && self.source_ports == other.destination_ports
             && self.destination_ports == other.source_ports
+    }
+
+    /// The rule for the way back.
+    pub(super) fn mirrored(&self) -> Self {
+        Self {
+            source: self.destination,
+            destination: self.source,
+            source_ports: self.destination_ports.clone(),
+            destination_ports: self.source_ports.clone(),
+            ..self.clone()
+        }
     }
 
     /// Whether it fits the same packets as `other`.

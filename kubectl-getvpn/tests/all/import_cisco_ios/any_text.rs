@@ -3,7 +3,7 @@
 use kubectl_getvpn::import::cisco_ios::{self, Source};
 use proptest::prelude::*;
 
-use super::support::{CASES, load, read};
+use super::support::{CASES, for_routers, load, read};
 
 /// Words that lead deep into the reader.
 fn vocabulary() -> impl Strategy<Value = String> {
@@ -50,6 +50,14 @@ fn always_holds(text: &str) {
             load(&import);
         }
         assert_eq!(import.yaml(), cisco_ios::convert(sources).yaml());
+    }
+    match for_routers(&[("x", text)], &["10.1.0.1"]) {
+        Ok((import, _)) => drop(load(&import)),
+        // The validator is the last resort: its words are about resources that the user never sees.
+        Err(obstacles) => assert!(
+            obstacles.iter().all(|it| it.source == "x"),
+            "{obstacles:#?}"
+        ),
     }
 }
 

@@ -11,13 +11,18 @@ use proptest::prelude::*;
 
 use super::support::{accepted_text, encrypts, policy_of};
 
-fn key_server(list: &str) -> String {
+pub(super) fn key_server(list: &str) -> String {
     format!(
         "{list}crypto gdoi group G\n identity number 7\n server local\n  rekey transport unicast\n  sa ipsec 1\n   match address ipv4 101\n"
     )
 }
 
-fn packet(protocol: u8, source: [u8; 4], ports: (u16, u16), destination: [u8; 4]) -> Rule {
+pub(super) fn packet(
+    protocol: u8,
+    source: [u8; 4],
+    ports: (u16, u16),
+    destination: [u8; 4],
+) -> Rule {
     let host = |octets: [u8; 4]| Ipv4Net::from(Ipv4Addr::from(octets)).into();
     let with_ports = matches!(protocol, 6 | 17);
     let range = |port: u16| {
@@ -39,7 +44,7 @@ fn packet(protocol: u8, source: [u8; 4], ports: (u16, u16), destination: [u8; 4]
 }
 
 /// Whether the first entry that fits permits, by a reading of its own.
-fn permitted(entries: &[Entry], packet: &Rule) -> bool {
+pub(super) fn permitted(entries: &[Entry], packet: &Rule) -> bool {
     let within = |(net, length): (u32, u8), host: &ipnet::IpNet| {
         let std::net::IpAddr::V4(host) = host.addr() else {
             return false;
@@ -70,7 +75,7 @@ fn permitted(entries: &[Entry], packet: &Rule) -> bool {
 }
 
 #[derive(Clone, Debug)]
-struct Entry {
+pub(super) struct Entry {
     permit: bool,
     protocol: usize,
     source: (u32, u8),
@@ -80,7 +85,7 @@ struct Entry {
 }
 
 impl Entry {
-    fn text(&self) -> String {
+    pub(super) fn text(&self) -> String {
         let end = |(net, length): (u32, u8)| match length {
             0 => "any".to_owned(),
             32 => format!("host {}", Ipv4Addr::from(net)),
@@ -109,7 +114,7 @@ impl Entry {
     }
 }
 
-fn entry() -> impl Strategy<Value = Entry> {
+pub(super) fn entry() -> impl Strategy<Value = Entry> {
     let end = || {
         (
             0_u8..4,

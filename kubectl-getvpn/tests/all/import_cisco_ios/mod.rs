@@ -7,4 +7,7 @@ mod every_configuration;
 mod forms;
 mod groups;
 mod meaning;
+mod routers;
+mod routers_command;
+mod routers_meaning;
 mod support;

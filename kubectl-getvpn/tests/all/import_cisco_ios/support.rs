@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crds::Manifests;
 use crds::policy::{Action, GroupPolicy, Rule};
-use kubectl_getvpn::import::cisco_ios::{self, Import, Source, Weight};
+use kubectl_getvpn::import::cisco_ios::{self, Addresses, Import, Note, Router, Source, Weight};
 use operator_core::group::Reason;
 use operator_core::{namespace, policy};
 
@@ -51,6 +51,20 @@ pub(crate) fn import(names: &[&str]) -> Import {
         .map(|(name, text)| Source { name, text })
         .collect();
     cisco_ios::convert(&sources)
+}
+
+/// Imports texts, each with its name, for routers that are to join key servers at 192.0.2.10 and 192.0.2.11.
+pub(crate) fn for_routers(
+    files: &[(&str, &str)],
+    routers: &[&str],
+) -> Result<(Import, Vec<Router>), Vec<Note>> {
+    let sources = files.iter().map(|(name, text)| Source { name, text });
+    let parsed = |all: &[&str]| all.iter().map(|it| it.parse().expect("IPv4")).collect();
+    let addresses = Addresses {
+        key_servers: parsed(&["192.0.2.10", "192.0.2.11"]),
+        routers: parsed(routers),
+    };
+    cisco_ios::convert_for_routers(&Vec::from_iter(sources), &addresses)
 }
 
 /// Imports a text, and sees to it that API server and operator accept the result.

@@ -8,7 +8,7 @@ use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::yaml::Node;
 
 /// Most entries of a list of addresses or subjects.
-const MOST: usize = 64;
+pub(super) const MOST: usize = 64;
 const LONGEST_SUBJECT: usize = 256;
 /// Said wherever authorization is lost.
 const OPEN: &str = "everyone who is authenticated may join the result";
@@ -25,14 +25,27 @@ impl Access {
     /// `authentication` of the group of this name.
     pub(super) fn authentication(&self, group: &str) -> Node {
         if self.pre_shared {
-            Node::fields().with("mode", "PreSharedKey").with(
-                "preSharedKeySecretRef",
-                Node::fields().with("name", format!("{group}-psk")),
-            )
+            by_pre_shared_key(group)
         } else {
             Node::fields().with("mode", "Certificate")
         }
     }
+}
+
+/// `authentication` of the group of this name, with pre-shared keys.
+pub(super) fn by_pre_shared_key(group: &str) -> Node {
+    Node::fields().with("mode", "PreSharedKey").with(
+        "preSharedKeySecretRef",
+        Node::fields().with("name", format!("{group}-psk")),
+    )
+}
+
+/// `authorization` of members with pre-shared keys that register from these prefixes.
+pub(super) fn by_addresses(nets: &[IpNet]) -> Node {
+    Node::fields().with("mode", "PreSharedKey").with(
+        "addresses",
+        Node::texts(nets.iter().map(ToString::to_string)),
+    )
 }
 
 /// Decides from the key server's configuration.
@@ -132,12 +145,7 @@ pub(super) fn decide(device: &Device, server: &Server, notes: &mut Notes) -> Acc
                     nets.len()
                 ),
             ),
-            (Some(nets), true) => {
-                authorization = Some(Node::fields().with("mode", "PreSharedKey").with(
-                    "addresses",
-                    Node::texts(nets.iter().map(ToString::to_string)),
-                ));
-            }
+            (Some(nets), true) => authorization = Some(by_addresses(&nets)),
         }
     } else if let Some((line, _)) = by_address {
         notes.add(
@@ -155,7 +163,7 @@ pub(super) fn decide(device: &Device, server: &Server, notes: &mut Notes) -> Acc
 }
 
 /// The addresses a list permits: those of each `permit` without those of every `deny` in front of it.
-fn allowed(list: &AccessList) -> Vec<IpNet> {
+pub(super) fn allowed(list: &AccessList) -> Vec<IpNet> {
     let mut denied: Vec<IpNet> = Vec::new();
     let mut allowed: Vec<IpNet> = Vec::new();
     for entry in &list.entries {

@@ -148,13 +148,7 @@ fn settings(
     let (seconds, kilobytes) = timing::of_association(device, association, notes);
     settings.extend(seconds.map(|value| ("lifetimeSeconds", Node::Number(value))));
     settings.extend(kilobytes.map(|value| ("lifetimeKilobytes", Node::Number(value))));
-    let replay = association.replay.unwrap_or(if device.replay_disabled {
-        Replay::Disabled
-    } else {
-        // What IOS does when nothing is said.
-        Replay::Counter
-    });
-    let replay = match replay {
+    let replay = match replay(device, association) {
         Replay::Disabled => Node::fields().with("mode", "Disabled"),
         Replay::Counter => Node::fields().with("mode", "Counter"),
         Replay::Time(window) => {
@@ -177,8 +171,22 @@ fn settings(
     settings
 }
 
+/// How an association is protected against replays.
+pub(super) fn replay(device: &Device, association: &Association) -> Replay {
+    association.replay.unwrap_or(if device.replay_disabled {
+        Replay::Disabled
+    } else {
+        // What IOS does when nothing is said.
+        Replay::Counter
+    })
+}
+
 /// The cipher of an association's transform set. Everything becomes a cipher that encrypts and authenticates.
-fn encryption(device: &Device, association: &Association, notes: &mut Notes) -> &'static str {
+pub(super) fn encryption(
+    device: &Device,
+    association: &Association,
+    notes: &mut Notes,
+) -> &'static str {
     const STRONGEST: &str = "AES256GCM";
     let mut lost = |line, message: String| {
         notes.add(device.source, line, Weight::Lost, message);

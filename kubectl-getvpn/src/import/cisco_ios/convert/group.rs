@@ -10,7 +10,7 @@ use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::yaml::{Entry, Node};
 
 /// Most key servers of a group.
-const MOST_KEY_SERVERS: usize = 8;
+pub(super) const MOST_KEY_SERVERS: usize = 8;
 
 /// An object of ours.
 pub(super) fn object(kind: &'static str, name: &str, spec: Node) -> Node {
@@ -23,9 +23,7 @@ pub(super) fn object(kind: &'static str, name: &str, spec: Node) -> Node {
 
 /// Addresses of the key servers by ordinal: the first configuration's own, then its peers.
 pub(super) fn addresses(plan: &Plan<'_>, notes: &mut Notes) -> Vec<Option<IpAddr>> {
-    let Some((device, group, server)) = plan.servers.first() else {
-        return Vec::new();
-    };
+    let (device, group, server) = plan.first();
     let mut addresses = vec![server.address];
     for peer in &server.peers {
         if !addresses.contains(&Some(*peer)) {
@@ -50,10 +48,7 @@ pub(super) fn node(
     timing: &Timing,
     notes: &mut Notes,
 ) -> Node {
-    // A plan is made with its first server.
-    let Some((device, group, server)) = plan.servers.first().copied() else {
-        return Node::fields();
-    };
+    let (device, group, server) = plan.first();
     if let Some((line, label)) = &server.signing_key {
         let message = format!(
             "the RSA key `{label}` is not in a configuration; the key servers make one of 3072 bits (`kubectl getvpn rsa import {} --file FILE --label LABEL` brings one along)",
@@ -95,14 +90,22 @@ pub(super) fn node(
     object("GetVpnGroup", &plan.name, spec)
 }
 
-fn group_id(plan: &Plan<'_>, device: &Device, group: &Group, notes: &mut Notes) -> i64 {
-    let (number, what) = match plan.identity {
-        GroupIdentity::Number(number) => (number, number.to_string()),
-        GroupIdentity::Address(address) => (u32::from(address), address.to_string()),
+/// The number that a group has here. Numbers have 31 bits.
+pub(super) fn number(identity: GroupIdentity) -> u32 {
+    let number = match identity {
+        GroupIdentity::Number(number) => number,
+        GroupIdentity::Address(address) => u32::from(address),
     };
-    // Numbers have 31 bits.
-    let id = number & 0x7fff_ffff;
-    if id != number || matches!(plan.identity, GroupIdentity::Address(_)) {
+    number & 0x7fff_ffff
+}
+
+pub(super) fn group_id(plan: &Plan<'_>, device: &Device, group: &Group, notes: &mut Notes) -> i64 {
+    let what = match plan.identity {
+        GroupIdentity::Number(number) => number.to_string(),
+        GroupIdentity::Address(address) => address.to_string(),
+    };
+    let id = number(plan.identity);
+    if plan.identity != GroupIdentity::Number(id) {
         let message = format!(
             "identity {what} becomes the number {id}, which members must name: groups have numbers up to 2147483647"
         );
@@ -111,7 +114,7 @@ fn group_id(plan: &Plan<'_>, device: &Device, group: &Group, notes: &mut Notes) 
     i64::from(id)
 }
 
-fn description(device: &Device, group: &Group) -> String {
+pub(super) fn description(device: &Device, group: &Group) -> String {
     let text = match &device.hostname {
         Some(host) => format!("Imported from group {} of {host}", group.name),
         None => format!("Imported from group {}", group.name),
@@ -180,7 +183,7 @@ fn key_servers(plan: &Plan<'_>, device: &Device, notes: &mut Notes) -> Node {
         .with_some("deadPeerDetection", detection)
 }
 
-fn rekey(device: &Device, server: &Server, timing: &Timing, notes: &mut Notes) -> Node {
+pub(super) fn rekey(device: &Device, server: &Server, timing: &Timing, notes: &mut Notes) -> Node {
     let multicast = multicast(device, server, notes);
     let retransmit = timing.retransmit.map(|(attempts, period)| {
         Node::fields()

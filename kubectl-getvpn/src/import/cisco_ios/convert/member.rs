@@ -2,16 +2,17 @@
 
 use super::Plan;
 use super::name::{self, Names};
-use super::rules;
+use super::routers;
+use super::rules::{self, Form};
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, Interface};
 use crate::import::cisco_ios::note::{Notes, Weight};
-use crate::import::cisco_ios::rule::{self, Role};
+use crate::import::cisco_ios::rule::{self, Role, Rule};
 use crate::import::cisco_ios::running::interface_name;
 use crate::import::yaml::{Entry, Node};
 
 /// Most interfaces, and most flows of a list.
 const MOST_INTERFACES: usize = 8;
-const MOST_FLOWS: usize = 64;
+pub(super) const MOST_FLOWS: usize = 64;
 
 /// The GroupMembers of a device: one for each group that a crypto map on an interface joins.
 pub(super) fn nodes(
@@ -120,8 +121,21 @@ fn member(
         .clone()
         .unwrap_or_else(|| format!("{group_name}-member"));
     let name = names.unique(&wanted, 63);
-    let bypass = flows(device, map.list.as_ref(), false, notes);
-    let (failure_mode, fail_closed) = failure(device, map, bypass.as_ref(), notes);
+    let beside_routers = plan.filter(|plan| plan.split.is_some());
+    let bypass = match beside_routers {
+        Some(plan) => {
+            let own = clear_rules(device, map.list.as_ref(), false, Form::Exact, notes);
+            routers::bypass(plan, plans, Some(device), own, notes)
+        }
+        None => flows(device, map.list.as_ref(), false, Form::Short, notes),
+    };
+    let (failure_mode, fail_closed) = failure(
+        device,
+        map,
+        bypass.as_ref(),
+        beside_routers.is_some(),
+        notes,
+    );
     let spec = Node::fields().with("groupRef", Node::fields().with("name", group_name));
     let spec = interface_fields(spec, device, group, map, &interfaces, notes)
         .with_some("bypass", bypass.map(Node::List))
@@ -129,10 +143,21 @@ fn member(
         .with_some("failClosed", fail_closed)
         .with_some(
             "keyServerOrder",
-            plan.and_then(|plan| key_server_order(device, group, plan, notes)),
+            plan.filter(|_| beside_routers.is_none())
+                .and_then(|plan| key_server_order(device, group, plan, notes)),
         )
         .with_some("direction", group.passive.then_some("InboundOnly"));
     Some(super::group::object("GroupMember", &name, spec))
+}
+
+/// The interface that a member is told to register from, and the line that says so.
+pub(super) fn registration_interface(
+    device: &Device,
+    group: &Group,
+    map: &CryptoMap,
+) -> Option<(usize, String)> {
+    let of_map = || Some((map.line, device.local_addresses.get(&map.name)?.clone()));
+    group.registration_interface.clone().or_else(of_map)
 }
 
 fn interface_fields(
@@ -181,10 +206,7 @@ fn interface_fields(
             add(line, Weight::Hint, message);
         }
     }
-    let chosen = group
-        .registration_interface
-        .clone()
-        .or_else(|| Some((map.line, device.local_addresses.get(&map.name)?.clone())));
+    let chosen = registration_interface(device, group, map);
     let position = chosen.as_ref().and_then(|(_, name)| {
         interfaces
             .iter()
@@ -204,35 +226,51 @@ fn interface_fields(
         .with_some("localInterface", local.filter(|_| interfaces.len() > 1))
 }
 
-/// The flows that a list leaves unencrypted, as nodes.
-fn flows(
+/// The flows that a list leaves unencrypted.
+fn clear_rules(
     device: &Device,
     list: Option<&(usize, String)>,
     fail_close: bool,
+    form: Form,
     notes: &mut Notes,
-) -> Option<Vec<Entry>> {
-    let (line, name) = list?;
+) -> Vec<Rule> {
+    let Some((line, name)) = list else {
+        return Vec::new();
+    };
     let Some(list) = device.access_lists.get(name) else {
         let message = format!(
             "there is no access list `{name}` in this configuration; the result encrypts what it leaves unencrypted"
         );
         notes.add(device.source, *line, Weight::Lost, message);
-        return None;
+        return Vec::new();
     };
     let rules = rule::expand(device, list, Role::Member, notes);
-    let mut flows = rules::clear_flows(rules, fail_close, device.source, notes);
+    let mut flows = rules::clear_flows(rules, fail_close, form, device.source, notes);
     if let Some(beyond) = flows.get(MOST_FLOWS) {
         let message =
             format!("a list has at most {MOST_FLOWS} flows; from here on they are left out");
         notes.add(device.source, beyond.line, Weight::Lost, message);
         flows.truncate(MOST_FLOWS);
     }
+    flows
+}
+
+/// The flows that a list leaves unencrypted, as nodes.
+fn flows(
+    device: &Device,
+    list: Option<&(usize, String)>,
+    fail_close: bool,
+    form: Form,
+    notes: &mut Notes,
+) -> Option<Vec<Entry>> {
+    let flows = clear_rules(device, list, fail_close, form, notes);
+    let (_, name) = list?;
     let name = if name.starts_with(|c: char| c.is_ascii_digit()) {
         format!("acl-{name}")
     } else {
         name.clone()
     };
-    let nodes = rules::flow_nodes(&name, &flows);
+    let nodes = rules::flow_nodes(&name, &flows, form);
     (!nodes.is_empty()).then_some(nodes)
 }
 
@@ -241,11 +279,17 @@ fn failure(
     device: &Device,
     map: &CryptoMap,
     bypass: Option<&Vec<Entry>>,
+    beside_routers: bool,
     notes: &mut Notes,
 ) -> (&'static str, Option<Node>) {
     match device.fail_close.get(&map.name) {
         Some(fail_close) if fail_close.active => {
-            let allow = flows(device, fail_close.list.as_ref(), true, notes);
+            let form = if beside_routers {
+                Form::Exact
+            } else {
+                Form::Short
+            };
+            let allow = flows(device, fail_close.list.as_ref(), true, form, notes);
             if allow.is_none() {
                 let message = "without keys nothing goes unencrypted but registration itself; see to it that the host can still be reached";
                 notes.add(device.source, fail_close.line, Weight::Hint, message);
@@ -257,6 +301,11 @@ fn failure(
                 .with_some("localBypass", local)
                 .unless_empty();
             ("FailClosed", node)
+        }
+        _ if beside_routers => {
+            let message = "no fail-close: the router gets one, or it would send unencrypted while it changes key servers; a gateway in its place drops everything but `bypass` while it has no keys";
+            notes.add(device.source, map.line, Weight::Changed, message);
+            ("FailClosed", None)
         }
         other => {
             let line = other.map_or(map.line, |fail_close| fail_close.line);

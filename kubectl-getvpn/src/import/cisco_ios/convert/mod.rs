@@ -7,6 +7,7 @@ mod member;
 mod name;
 mod portions;
 mod registration;
+pub(super) mod routers;
 mod rules;
 mod timing;
 
@@ -30,6 +31,16 @@ struct Plan<'a> {
     servers: Vec<(&'a Device, &'a Group, &'a Server)>,
     /// Addresses of the key servers by ordinal, as far as they are known.
     addresses: Vec<Option<IpAddr>>,
+    /// Its lists as GDOI can say them, when routers are to join it.
+    split: Option<routers::Split>,
+}
+
+impl<'a> Plan<'a> {
+    /// The key server that gives the policy.
+    fn first(&self) -> (&'a Device, &'a Group, &'a Server) {
+        // A plan is made with it.
+        self.servers[0]
+    }
 }
 
 pub(super) fn objects(devices: &[Device], notes: &mut Notes) -> Vec<Node> {
@@ -38,9 +49,7 @@ pub(super) fn objects(devices: &[Device], notes: &mut Notes) -> Vec<Node> {
     let mut associations = Vec::new();
     let mut names = Names::default();
     for plan in &plans {
-        let Some((device, group, server)) = plan.servers.first().copied() else {
-            continue;
-        };
+        let (device, group, server) = plan.first();
         let timing = timing::decide(device, server, notes);
         objects.push(group::node(plan, devices, &timing, notes));
         associations.extend(association::nodes(
@@ -89,6 +98,7 @@ fn plans<'a>(devices: &'a [Device], notes: &mut Notes) -> Vec<Plan<'a>> {
                     identity,
                     servers: vec![(device, group, server)],
                     addresses: Vec::new(),
+                    split: None,
                 }),
             }
         }

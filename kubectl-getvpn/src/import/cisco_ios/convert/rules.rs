@@ -23,6 +23,15 @@ impl GroupRule {
     }
 }
 
+/// How the entries of a member's list become flows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Form {
+    /// An entry and its way back are one flow, and `any` is of both families.
+    Short,
+    /// Entry by entry, each of its own family: the member must agree with routers that have the same list.
+    Exact,
+}
+
 /// Joins each rule with its way back where these follow one another, and says where there is no way back.
 pub(super) fn joined(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<GroupRule> {
     let all = rules.clone();
@@ -62,6 +71,7 @@ pub(super) fn joined(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<
 pub(super) fn clear_flows(
     rules: Vec<Rule>,
     fail_close: bool,
+    form: Form,
     source: usize,
     notes: &mut Notes,
 ) -> Vec<Rule> {
@@ -85,10 +95,9 @@ pub(super) fn clear_flows(
             held_back.push(rule);
             continue;
         }
-        // A flow stands for both ways.
         let known = flows
             .iter()
-            .any(|flow| flow.fits_same(&rule) || rule.is_mirror_of(flow));
+            .any(|flow| flow.fits_same(&rule) || (form == Form::Short && rule.is_mirror_of(flow)));
         let hider = held_back.iter().find(|earlier| earlier.overlaps(&rule));
         match hider {
             Some(earlier) if !earlier.widened && earlier.covers(&rule) => {
@@ -182,14 +191,14 @@ pub(super) fn rule_nodes(list: &str, rules: &[GroupRule]) -> Vec<Entry> {
 }
 
 /// Flows of a member.
-pub(super) fn flow_nodes(list: &str, flows: &[Rule]) -> Vec<Entry> {
+pub(super) fn flow_nodes(list: &str, flows: &[Rule], form: Form) -> Vec<Entry> {
     let mut names = Names::default();
     flows
         .iter()
         .enumerate()
         .map(|(index, rule)| {
             let node = Node::fields().with("name", rule_name(list, rule, index, &mut names));
-            common(node, rule, true).commented(comment(rule))
+            common(node, rule, form == Form::Short).commented(comment(rule))
         })
         .collect()
 }

@@ -29,6 +29,27 @@ pub(super) struct Timing {
     pub(super) retransmit: Option<(i64, i64)>,
 }
 
+impl Timing {
+    /// For a group without pre-staged keys: the lead time and both delays must fit into the shortest life of a traffic key.
+    pub(super) fn without_prestaged_keys(
+        mut self,
+        device: &Device,
+        server: &Server,
+        notes: &mut Notes,
+    ) -> Self {
+        let traffic = self.traffic_seconds.unwrap_or(DEFAULT_TRAFFIC);
+        let own = server.associations.iter();
+        let own = own.filter_map(|association| of_association(device, association, notes).0);
+        let defaults = crds::v1alpha1::Traffic::default();
+        let delays = defaults.activation_delay_seconds + defaults.deactivation_delay_seconds;
+        let left = own.fold(traffic, i64::min) - i64::from(delays);
+        if self.lead_seconds.unwrap_or(DEFAULT_LEAD) >= left {
+            self.lead_seconds = Some((left / 2).max(SHORTEST_LEAD));
+        }
+        self
+    }
+}
+
 /// Puts a value into its limits, with a note when that changed it.
 fn limited(
     (line, value): (usize, i64),

@@ -21,6 +21,7 @@ impl Reader<'_> {
         let mut group = Group {
             line: statement.line,
             name,
+            command: statement.text(),
             ..Group::default()
         };
         for line in &statement.below {
@@ -31,6 +32,16 @@ impl Reader<'_> {
 
     fn group_line(&mut self, group: &mut Group, line: &Statement) {
         let word = |index| line.word(index).to_ascii_lowercase();
+        if let ("server", "address" | "hostname")
+        | ("client", "protocol" | "rekey" | "transform-sets") =
+            (word(0).as_str(), word(1).as_str())
+        {
+            group.ties.push(line.text());
+            if self.for_routers {
+                // The commands for the router replace it.
+                return;
+            }
+        }
         match (word(0).as_str(), word(1).as_str()) {
             ("identity", "number") => match line.parse(2) {
                 Some(number) => group.identity = Some(GroupIdentity::Number(number)),
@@ -115,6 +126,10 @@ impl Reader<'_> {
                     line,
                     "sender identifiers are given out by the key servers together; their length is `traffic.senderIDBits`",
                 ),
+                ("gikev2" | "gdoi", _) if self.for_routers => self.hint(
+                    line,
+                    "routers register with GDOI, gateways and VMs with G-IKEv2 (RFC 9838)",
+                ),
                 ("gikev2", profile) if !profile.is_empty() => {
                     server.ikev2_profile = Some(line.word(1).to_owned());
                     self.hint(line, ONLY_GIKEV2);
@@ -170,6 +185,14 @@ impl Reader<'_> {
                 None => self.not_understood(line),
             },
             "authentication" => server.signing_key = Some((line.line, last(line))),
+            "algorithm" if self.for_routers => {
+                if !line.starts(&["rekey", "algorithm", "aes", "256"]) {
+                    self.changed(line, "rekeys for routers are encrypted with AES-256-CBC");
+                }
+            }
+            "acknowledgement" if self.for_routers => {
+                server.standard_acknowledgements = line.is(2, "interoperable");
+            }
             "algorithm" => {
                 if !line.starts(&["rekey", "algorithm", "aes", "256"]) {
                     self.changed(line, "rekeys are always encrypted with AES-256-GCM");

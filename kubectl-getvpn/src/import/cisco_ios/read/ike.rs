@@ -1,5 +1,7 @@
 //! IKE: policies, proposals, keys and identities. Keys are seen, and never kept.
 
+use std::net::Ipv4Addr;
+
 use super::Reader;
 use crate::import::cisco_ios::device::{CryptoIdentity, IkePolicy, Keepalive};
 use crate::import::cisco_ios::statement::Statement;
@@ -7,12 +9,24 @@ use crate::import::cisco_ios::statement::Statement;
 /// Number given to proposals of IKEv2, which have names only: they come after numbered policies.
 const UNNUMBERED: u32 = 100_000;
 
+/// The peer of `crypto isakmp key KEY address ADDRESS [MASK]`, unless the key is for a whole network.
+fn single_peer(statement: &Statement) -> Option<Ipv4Addr> {
+    // From the end: the key may be any word.
+    let at = (4..statement.words.len()).rfind(|at| statement.is(*at, "address"))?;
+    let address: Ipv4Addr = statement.parse(at + 1)?;
+    let mask = statement.parse(at + 2).unwrap_or(Ipv4Addr::BROADCAST);
+    (mask.is_broadcast() && !address.is_unspecified()).then_some(address)
+}
+
 impl Reader<'_> {
     /// `crypto isakmp …`.
     pub(super) fn isakmp(&mut self, statement: &Statement) {
         match statement.word(2).to_ascii_lowercase().as_str() {
             "policy" => self.isakmp_policy(statement),
-            "key" => self.device.ike.pre_shared_keys.push(statement.line),
+            "key" => {
+                self.device.ike.pre_shared_keys.push(statement.line);
+                self.device.ike.peers.extend(single_peer(statement));
+            }
             "identity" => {
                 self.device.ike.identity = Some(statement.word(3).to_ascii_lowercase());
             }

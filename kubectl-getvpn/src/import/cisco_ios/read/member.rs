@@ -34,6 +34,7 @@ impl Reader<'_> {
         let mut map = CryptoMap {
             line: statement.line,
             name,
+            command: statement.text(),
             ..CryptoMap::default()
         };
         for line in &statement.below {
@@ -70,7 +71,7 @@ impl Reader<'_> {
         self.device.fail_close.insert(name, fail_close);
     }
 
-    /// `interface NAME`; only those with a crypto map matter.
+    /// `interface NAME`.
     pub(super) fn interface(&mut self, statement: &Statement) {
         let name = statement.words.get(1..).unwrap_or_default().concat();
         // No name has `!`, which begins a remark.
@@ -89,11 +90,15 @@ impl Reader<'_> {
                 interface.vrf = Some((line.line, line.word(3).to_owned()));
             } else if line.starts(&["tunnel", "protection"]) {
                 interface.tunnel_protection = Some(line.line);
+            } else if line.starts(&["ip", "address"]) && !line.is(4, "secondary") {
+                interface.address = line.parse(2);
             } else if line.starts(&["ip", "mtu"]) {
                 interface.mtu = line.parse(2).map(|mtu| (line.line, mtu));
             }
         }
-        if !interface.crypto_map.is_empty() {
+        if interface.crypto_map.is_empty() {
+            self.device.other_interfaces.push(interface);
+        } else {
             self.device.interfaces.push(interface);
         }
     }

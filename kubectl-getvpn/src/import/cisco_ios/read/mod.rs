@@ -16,6 +16,8 @@ use super::statement::Statement;
 pub(super) struct Reader<'a> {
     device: Device,
     notes: &'a mut Notes,
+    /// Whether the routers stay, as members that speak GDOI.
+    for_routers: bool,
 }
 
 impl Reader<'_> {
@@ -43,13 +45,14 @@ impl Reader<'_> {
 }
 
 /// Reads one configuration. Commands that have nothing to do with GET VPN are passed over.
-pub(super) fn device(source: &Source<'_>, notes: &mut Notes) -> Device {
+pub(super) fn device(source: &Source<'_>, for_routers: bool, notes: &mut Notes) -> Device {
     let mut reader = Reader {
         device: Device {
             source: notes.current(),
             ..Device::default()
         },
         notes,
+        for_routers,
     };
     for statement in running::configuration(source.text) {
         reader.command(&statement);

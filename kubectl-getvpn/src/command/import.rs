@@ -1,0 +1,138 @@
+//! `import cisco-ios`: resources to standard output, notes to standard error, keys into files of their own.
+
+use std::fs::File;
+use std::io::{ErrorKind, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use runtime::{entropy, text};
+use testbed::error::LabError;
+use testbed::manifests::read_octets;
+use zeroize::Zeroizing;
+
+use crate::import::cisco_ios::{self, Addresses, Import, Router, Source};
+use crate::private_file;
+
+/// The keys of the routers, as key servers read them.
+const KEYS: &str = "psk.yaml";
+
+/// Imports `files`; with a `directory` for routers that stay.
+pub(super) fn run(
+    files: &[PathBuf],
+    directory: Option<&Path>,
+    addresses: &Addresses,
+) -> Result<ExitCode, LabError> {
+    let names: Vec<String> = files
+        .iter()
+        .map(|file| file.display().to_string())
+        .collect();
+    let texts = files
+        .iter()
+        .map(|file| {
+            let read = File::open(file).and_then(read_octets);
+            read.map_err(LabError::file("read", file))
+        })
+        .collect::<Result<Vec<_>, _>>()?;
+    let texts = texts.iter().map(|octets| text::decode_ascii(octets));
+    let texts: Vec<_> = texts.collect();
+    let sources: Vec<Source<'_>> = names
+        .iter()
+        .zip(&texts)
+        .map(|(name, text)| Source { name, text })
+        .collect();
+    let import = match directory {
+        Some(directory) => for_routers(&sources, addresses, directory)?,
+        None => {
+            let import = cisco_ios::convert(&sources);
+            tell(&import);
+            import
+        }
+    };
+    if import.is_empty() {
+        return Err(LabError::Usage(format!(
+            "no GET VPN was found in {}: is it the output of `show running-config`?",
+            names.join(", ")
+        )));
+    }
+    say_text!("{}", import.yaml());
+    Ok(ExitCode::SUCCESS)
+}
+
+fn tell(import: &Import) {
+    for note in &import.notes {
+        runtime::complain!("{note}");
+    }
+}
+
+fn for_routers(
+    sources: &[Source<'_>],
+    addresses: &Addresses,
+    directory: &Path,
+) -> Result<Import, LabError> {
+    addresses.check().map_err(LabError::Usage)?;
+    let converted = cisco_ios::convert_for_routers(sources, addresses);
+    let (import, routers) = converted.map_err(|obstacles| {
+        let lines: String = obstacles.iter().map(|it| format!("\n  {it}")).collect();
+        LabError::Usage(format!(
+            "no group for routers can be created, and nothing was written:{lines}"
+        ))
+    })?;
+    private_file::create_directory(directory).map_err(|error| match error.kind() {
+        ErrorKind::AlreadyExists => LabError::Usage(format!(
+            "{} exists, and may hold keys that are in use: name a new directory",
+            directory.display()
+        )),
+        _ => LabError::file("create", directory)(error),
+    })?;
+    write(&routers, directory)?;
+    tell(&import);
+    let keyed = routers.iter().filter(|it| !it.addresses.is_empty());
+    runtime::complain!(
+        "{}: commands for each router, and {KEYS} for the key servers; routers with a new key: {}. Keep these files secret",
+        directory.display(),
+        keyed.count()
+    );
+    Ok(import)
+}
+
+/// Gives each router whose address is known a new key, and writes all files.
+fn write(routers: &[Router], directory: &Path) -> Result<(), LabError> {
+    let file = |name: &str, parts: &[Zeroizing<String>]| {
+        let path = directory.join(name);
+        let written = private_file::create(&path).and_then(|mut file| {
+            let mut parts = parts.iter();
+            parts.try_for_each(|part| file.write_all(part.as_bytes()))
+        });
+        written.map_err(LabError::file("write", &path))
+    };
+    let head = "# Add these entries to the `preSharedKeysFile` of every key server.\n";
+    let mut entries = vec![Zeroizing::new(head.to_owned())];
+    for router in routers {
+        let key = (!router.addresses.is_empty()).then(|| {
+            let mut octets = Zeroizing::new([0; 32]);
+            entropy::fill(octets.as_mut_slice());
+            digits(octets.as_slice())
+        });
+        let key = key.as_ref().map(|key| key.as_str());
+        file(&format!("{}.cfg", router.name), &[router.over.text(key)])?;
+        let back = format!("{}.back.cfg", router.name);
+        file(&back, &[router.back.text(key)])?;
+        for address in &router.addresses {
+            // Routers take the key as text, key servers the octets of that text.
+            entries.extend([
+                format!("- identity: {{ type: Address, value: {address} }}\n  key: \"").into(),
+                digits(key.unwrap_or_default().as_bytes()),
+                "\"\n".to_owned().into(),
+            ]);
+        }
+    }
+    file(KEYS, &entries)
+}
+
+/// Hexadecimal digits of which no copy stays behind.
+fn digits(octets: &[u8]) -> Zeroizing<String> {
+    let mut text = Zeroizing::new(String::with_capacity(2 * octets.len()));
+    let halves = octets.iter().flat_map(|octet| [octet >> 4, octet & 0xf]);
+    text.extend(halves.filter_map(|half| char::from_digit(half.into(), 16)));
+    text
+}

@@ -1,0 +1,131 @@
+//! Groups that the routers themselves can join, by GDOI, and what must change on the routers.
+
+mod bypass;
+mod changes;
+mod commands;
+mod find;
+mod resources;
+mod split;
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use super::group::MOST_KEY_SERVERS;
+use super::name::Names;
+use super::{Plan, member};
+use crate::import::cisco_ios::device::Device;
+use crate::import::cisco_ios::note::Notes;
+use crate::import::yaml::Node;
+pub(super) use bypass::bypass;
+pub use commands::Commands;
+pub(super) use split::Split;
+
+/// What no configuration says.
+#[derive(Clone, Debug, Default)]
+pub struct Addresses {
+    /// The new key servers, in the order in which routers try them.
+    pub key_servers: Vec<Ipv4Addr>,
+    /// Routers whose configurations are not there.
+    pub routers: Vec<Ipv4Addr>,
+}
+
+impl Addresses {
+    /// Checks that each is the address of one host, and of no other one.
+    ///
+    /// # Errors
+    /// What is wrong, and the remedy.
+    pub fn check(&self) -> Result<(), String> {
+        let count = self.key_servers.len();
+        if !(1..=MOST_KEY_SERVERS).contains(&count) {
+            return Err(format!(
+                "`--key-server` names {count} key servers; name 1 to {MOST_KEY_SERVERS}"
+            ));
+        }
+        let mut seen = std::collections::BTreeSet::new();
+        for address in self.key_servers.iter().chain(&self.routers) {
+            if address.is_unspecified() || address.is_multicast() || address.is_broadcast() {
+                return Err(format!(
+                    "{address} is not the address of one host; name each key server and router by its own"
+                ));
+            }
+            if !seen.insert(address) {
+                return Err(format!(
+                    "{address} is named twice; each key server and router has an address of its own"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A router that is to join.
+#[derive(Clone, Debug)]
+pub struct Router {
+    /// Lower-case letters, digits and `-`; no other router has it.
+    pub name: String,
+    /// Where it may register from; empty when that is not known.
+    pub addresses: Vec<Ipv4Addr>,
+    /// What moves it to the new key servers.
+    pub over: Commands,
+    /// What moves it back.
+    pub back: Commands,
+}
+
+/// The resources and the routers. They are of no use when `notes` has obstacles afterwards.
+pub(in crate::import::cisco_ios) fn objects(
+    devices: &[Device],
+    addresses: &Addresses,
+    notes: &mut Notes,
+) -> (Vec<Node>, Vec<Router>) {
+    let mut plans = super::plans(devices, notes);
+    if plans.is_empty() {
+        let message = "no key server is among the configurations; add one that has `crypto gdoi group` with `identity` and `server local`";
+        notes.refuse(0, 0, message);
+        return Default::default();
+    }
+    for plan in &mut plans {
+        keep_apart(plan, addresses, notes);
+        plan.split = Some(Split::of(plan, &addresses.key_servers, notes));
+    }
+    let found = find::all(devices, &plans, addresses, notes);
+    let mut objects: Vec<Node> = plans
+        .iter()
+        .map(|plan| resources::group(plan, addresses, &found, notes))
+        .collect();
+    let mut names = Names::default();
+    for plan in &plans {
+        objects.extend(resources::associations(plan, &mut names, notes));
+    }
+    let mut names = Names::default();
+    for device in devices {
+        objects.extend(member::nodes(device, &plans, &mut names, notes));
+    }
+    for plan in &plans {
+        let described = |it: &find::Found<'_>| it.device.is_some() && it.joins(plan);
+        if !found.iter().any(described) {
+            objects.push(resources::gateways(plan, &plans, &mut names, notes));
+        }
+    }
+    let routers = found.iter().map(|found| {
+        let (over, back) = changes::of(found, &addresses.key_servers).both_ways(&found.name);
+        Router {
+            name: found.name.clone(),
+            addresses: found.addresses.clone(),
+            over,
+            back,
+        }
+    });
+    (objects, routers.collect())
+}
+
+/// A router has one key for an address: the new one would replace the one that the way back needs.
+fn keep_apart(plan: &Plan<'_>, addresses: &Addresses, notes: &mut Notes) {
+    let (device, _, server) = plan.first();
+    for address in &addresses.key_servers {
+        if plan.addresses.contains(&Some(IpAddr::V4(*address))) {
+            let message = format!(
+                "{address} is an old key server, which must keep running for the way back; give the new key servers other addresses"
+            );
+            notes.refuse(device.source, server.line, message);
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! What gateways and VMs beside the routers leave unencrypted.
+
+use crate::import::cisco_ios::convert::Plan;
+use crate::import::cisco_ios::convert::member::MOST_FLOWS;
+use crate::import::cisco_ios::convert::rules::{self, Form};
+use crate::import::cisco_ios::device::Device;
+use crate::import::cisco_ios::note::{Notes, Weight};
+use crate::import::cisco_ios::rule::Rule;
+use crate::import::yaml::Entry;
+
+/// `bypass` of a member of `plan`: the flows of its `own` list, then the exemptions of the group, as a router has them. It comes
+/// before all groups of the `member`, so it may hold nothing that another one encrypts.
+pub(in crate::import::cisco_ios::convert) fn bypass(
+    plan: &Plan<'_>,
+    plans: &[Plan<'_>],
+    member: Option<&Device>,
+    own: Vec<Rule>,
+    notes: &mut Notes,
+) -> Option<Vec<Entry>> {
+    let is_other = |other: &&Plan<'_>| {
+        let mut groups = member.iter().flat_map(|device| &device.groups);
+        other.identity != plan.identity && groups.any(|it| it.identity == Some(other.identity))
+    };
+    let others = || plans.iter().filter(is_other).flat_map(|it| &it.split);
+    let server = plan.first().0;
+    let own = own.iter().map(|rule| (member.unwrap_or(server), rule));
+    let exemptions = plan.split.iter().flat_map(|split| &split.exemptions);
+    let mut flows: Vec<Rule> = Vec::new();
+    for (device, rule) in own.chain(exemptions.map(|rule| (server, rule))) {
+        if flows.iter().any(|flow| flow.covers(rule)) {
+            continue;
+        }
+        let why = if others().any(|split| split.may_encrypt(rule)) {
+            "that list holds for all groups of a member, and another one encrypts part of it"
+        } else if flows.len() >= MOST_FLOWS {
+            "that list is full"
+        } else {
+            flows.push(rule.clone());
+            continue;
+        };
+        let message = format!(
+            "`{}`: it is not in `bypass`: {why}; gateways encrypt these packets and drop them when a router sends them unencrypted",
+            rule.text
+        );
+        notes.add(device.source, rule.line, Weight::Lost, message);
+    }
+    let nodes = rules::flow_nodes("deny", &flows, Form::Exact);
+    (!nodes.is_empty()).then_some(nodes)
+}

@@ -1,0 +1,280 @@
+//! What must change on a router so that it joins the new groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+
+use super::Split;
+use super::commands::{self, Changes, KEY, in_mode};
+use super::find::{Found, Membership};
+use crate::import::cisco_ios::convert::{Plan, group};
+use crate::import::cisco_ios::device::{CryptoMap, Device, Group, GroupIdentity, IkePolicy};
+use crate::import::cisco_ios::rule::Rule;
+
+/// Where the search for a free number of an ISAKMP policy begins: behind those that are usual, so that other peers keep theirs.
+const POLICY: u32 = 848;
+
+/// Whether the new key servers accept a policy, and it is as strong as the one that a router would get.
+pub(super) fn is_enough(policy: &IkePolicy) -> bool {
+    policy.pre_shared == Some(true)
+        && policy.encryption.as_deref() == Some("aes 256")
+        && policy.hash.as_deref() == Some("sha256")
+        && matches!(policy.group, Some(14 | 19))
+}
+
+/// A group on a router, with placeholders for what is not known of it.
+struct Joined<'a> {
+    plan: &'a Plan<'a>,
+    split: &'a Split,
+    group: Group,
+    maps: Vec<CryptoMap>,
+}
+
+impl<'a> Joined<'a> {
+    fn of(membership: &Membership<'a>) -> Option<Self> {
+        let plan = membership.plan;
+        let split = plan.split.as_ref()?;
+        let (group, maps) = match &membership.written {
+            Some((group, maps)) => (Group::clone(group), maps.iter().copied().cloned().collect()),
+            None => placeholders(plan, split),
+        };
+        Some(Self {
+            plan,
+            split,
+            group,
+            maps,
+        })
+    }
+}
+
+fn placeholders(plan: &Plan<'_>, split: &Split) -> (Group, Vec<CryptoMap>) {
+    let family = family(split.is_ipv6());
+    let name = format!("<GROUP-{}>", group::number(plan.identity));
+    let old = plan.addresses.iter().flatten();
+    let group = Group {
+        command: format!("crypto gdoi group {family}{name}"),
+        name,
+        ties: old.map(|it| format!("server address ipv4 {it}")).collect(),
+        ..Group::default()
+    };
+    let map = CryptoMap {
+        name: "<MAP>".to_owned(),
+        command: format!("crypto map {family}<MAP> <NUMBER> gdoi"),
+        ..CryptoMap::default()
+    };
+    (group, vec![map])
+}
+
+/// The word, with its space, by which commands are about IPv6.
+const fn family(ipv6: bool) -> &'static str {
+    if ipv6 { "ipv6 " } else { "" }
+}
+
+/// A router whose changes are collected.
+struct Router<'a> {
+    device: &'a Device,
+    /// Whether `device` is its configuration, and not an empty one.
+    described: bool,
+    /// Names of its access lists.
+    lists: BTreeSet<String>,
+    changes: Changes,
+}
+
+/// The changes: first what keeps traffic from going unencrypted meanwhile, last the key servers.
+pub(super) fn of(found: &Found<'_>, key_servers: &[Ipv4Addr]) -> Changes {
+    let empty = Device::default();
+    let device = found.device.unwrap_or(&empty);
+    let mut router = Router {
+        device,
+        described: found.device.is_some(),
+        lists: device.access_lists.keys().cloned().collect(),
+        changes: Changes::default(),
+    };
+    let joined: Vec<Joined<'_>> = found.memberships.iter().filter_map(Joined::of).collect();
+    let mut by_map: BTreeMap<(&str, bool), Vec<(&Split, &CryptoMap)>> = BTreeMap::new();
+    for it in &joined {
+        for map in &it.maps {
+            let entries = by_map.entry((&map.name, it.split.is_ipv6())).or_default();
+            entries.push((it.split, map));
+        }
+    }
+    for ((name, ipv6), entries) in &by_map {
+        router.fail_close(name, *ipv6, entries);
+    }
+    router.registration(found, key_servers);
+    for it in &joined {
+        for map in &it.maps {
+            router.exemptions(it, map);
+        }
+        router.key_servers(it, key_servers);
+    }
+    router.changes
+}
+
+impl Router<'_> {
+    /// A name that no list of the router has.
+    fn new_list(&mut self, wanted: &str) -> String {
+        let mut name = wanted.to_owned();
+        let mut count = 1_usize;
+        while !self.lists.insert(name.clone()) {
+            count += 1;
+            name = format!("{wanted}-{count}");
+        }
+        name
+    }
+
+    /// The entries of the router's own list for an entry of a crypto map.
+    fn own_entries(&self, map: &CryptoMap) -> Vec<String> {
+        let list = map.list.as_ref();
+        let list = list.and_then(|(_, name)| self.device.access_lists.get(name));
+        let entries = list.iter().flat_map(|list| &list.entries);
+        entries.map(|entry| entry.text.clone()).collect()
+    }
+
+    /// Holds back what the groups of a crypto map encrypt while the router has no keys, and nothing else.
+    fn fail_close(&mut self, map: &str, ipv6: bool, entries: &[(&Split, &CryptoMap)]) {
+        let present = self.device.fail_close.get(map);
+        if present.is_some_and(|it| it.active) {
+            return;
+        }
+        let splits = || entries.iter().map(|(split, _)| *split);
+        let exempt = splits().flat_map(|split| &split.exemptions);
+        let exempt = exempt.filter(|rule| !splits().any(|split| split.may_encrypt(rule)));
+        let registrations = splits().flat_map(|split| &split.registrations);
+        let permits = splits().flat_map(|split| split.permits.iter().map(|(_, rule)| rule));
+        let mut lines = match entries {
+            [(_, only)] => self.own_entries(only),
+            _ => Vec::new(),
+        };
+        extend(&mut lines, registrations.chain(exempt).chain(permits), ipv6);
+        // Otherwise the list ends by holding back everything.
+        lines.push(format!("deny {} any any", if ipv6 { "ipv6" } else { "ip" }));
+        let name = self.new_list("GETVPN-FAIL-CLOSE");
+        let mut over = in_mode(&commands::list(&name, ipv6), lines);
+        over.extend(in_mode(
+            &format!("crypto map {}{map} gdoi fail-close", family(ipv6)),
+            [format!("match address {name}"), "activate".to_owned()],
+        ));
+        let why = if self.described {
+            "Without fail-close the router sends unencrypted until it has registered again."
+        } else {
+            "Without fail-close the router sends unencrypted until it has registered again. Skip this if it has one."
+        };
+        self.changes.add(why, over, Vec::new());
+    }
+
+    /// Policy, identity and key of phase 1, and the check of counters.
+    fn registration(&mut self, found: &Found<'_>, key_servers: &[Ipv4Addr]) {
+        let ike = &self.device.ike;
+        if !ike.policies.iter().any(is_enough) {
+            let free = |number: &u32| ike.policies.iter().all(|it| it.number != *number);
+            let number = (POLICY..).find(free).unwrap_or(POLICY);
+            let policy = format!("crypto isakmp policy {number}");
+            let settings = [
+                "encryption aes 256",
+                "hash sha256",
+                "authentication pre-share",
+                "group 14",
+            ];
+            self.changes.add(
+                "A policy that the new key servers accept.",
+                in_mode(&policy, settings.map(str::to_owned)),
+                vec![format!("no {policy}")],
+            );
+        }
+        // Members usually name themselves as their key server does.
+        let like = found.memberships.first().map(|it| it.plan.first().0);
+        let identity = found
+            .device
+            .or(like)
+            .and_then(|it| it.ike.identity.as_ref());
+        if let Some(identity) = identity.filter(|it| *it != "address") {
+            self.changes.add(
+                "Key servers know a router by its address. This holds for all of its ISAKMP peers.",
+                vec!["crypto isakmp identity address".to_owned()],
+                vec![format!("crypto isakmp identity {identity}")],
+            );
+        }
+        for table in &found.tables {
+            let why = "The key of this router. Its old keys stay, for the way back.";
+            let each = key_servers.iter();
+            if let Some(vrf) = table {
+                let keyring = format!("crypto keyring GETVPN-{vrf} vrf {vrf}");
+                let keys = each.map(|it| format!("pre-shared-key address {it} key {KEY}"));
+                let back = vec![format!("no {keyring}")];
+                self.changes.add(why, in_mode(&keyring, keys), back);
+            } else {
+                let keys = each.map(|it| format!("crypto isakmp key {KEY} address {it}"));
+                let keys: Vec<String> = keys.collect();
+                let back = keys.iter().map(|key| format!("no {key}")).collect();
+                self.changes.add(why, keys, back);
+            }
+        }
+        if !self.device.replay_disabled {
+            let command = "crypto ipsec security-association replay disable";
+            self.changes.add(
+                "There is no time-based anti-replay, and one counter drops packets of several senders. This holds for all IPsec of the router.",
+                vec![command.to_owned()],
+                vec![format!("no {command}")],
+            );
+        }
+    }
+
+    /// A new list for an entry of a crypto map: its own entries, then what the old key servers told it to leave unencrypted.
+    fn exemptions(&mut self, joined: &Joined<'_>, map: &CryptoMap) {
+        let split = joined.split;
+        if split.exemptions.is_empty() && split.registrations.is_empty() {
+            return;
+        }
+        let ipv6 = split.is_ipv6();
+        let mut lines = self.own_entries(map);
+        let rules = split.registrations.iter().chain(&split.exemptions);
+        extend(&mut lines, rules, ipv6);
+        let number = group::number(joined.plan.identity);
+        let name = self.new_list(&format!("GETVPN-{number}-LOCAL"));
+        let list = commands::list(&name, ipv6);
+        let why = if self.described {
+            "What stays unencrypted: GDOI cannot tell the router."
+        } else {
+            "What stays unencrypted: GDOI cannot tell the router. If its crypto map has a list, put those entries first."
+        };
+        let back = vec![format!("no {list}")];
+        self.changes.add(why, in_mode(&list, lines), back);
+        let old = map.list.iter().map(|(_, it)| format!("match address {it}"));
+        self.changes.replace(
+            "Use that list.",
+            &map.command,
+            &Vec::from_iter(old),
+            &[format!("match address {name}")],
+        );
+    }
+
+    fn key_servers(&mut self, joined: &Joined<'_>, key_servers: &[Ipv4Addr]) {
+        let (mut old, mut new) = (joined.group.ties.clone(), Vec::new());
+        let identity = joined.plan.identity;
+        let number = group::number(identity);
+        if identity != GroupIdentity::Number(number) {
+            old.push(match identity {
+                GroupIdentity::Number(it) => format!("identity number {it}"),
+                GroupIdentity::Address(it) => format!("identity address ipv4 {it}"),
+            });
+            new.push(format!("identity number {number}"));
+        }
+        let each = key_servers.iter();
+        new.extend(each.map(|it| format!("server address ipv4 {it}")));
+        let why = if self.described {
+            "The new key servers. They speak GDOI and give the transform, which is AES-GCM (esp-gcm)."
+        } else {
+            "The new key servers. They speak GDOI and give the transform, which is AES-GCM (esp-gcm): remove client protocol, client rekey and client transform-sets."
+        };
+        self.changes.replace(why, &joined.group.command, &old, &new);
+        self.changes.groups.push(joined.group.name.clone());
+    }
+}
+
+/// Adds the entries for the rules of one family, each once.
+fn extend<'a>(lines: &mut Vec<String>, rules: impl Iterator<Item = &'a Rule>, ipv6: bool) {
+    let mut known: BTreeSet<String> = lines.iter().cloned().collect();
+    let rules = rules.filter(|rule| rule.source.addr().is_ipv6() == ipv6);
+    let entries = rules.flat_map(commands::entries);
+    lines.extend(entries.filter(|entry| known.insert(entry.clone())));
+}

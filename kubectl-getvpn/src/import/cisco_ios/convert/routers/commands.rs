@@ -1,0 +1,159 @@
+//! Commands of IOS as text: changes that can be undone, and entries of access lists.
+
+use ipnet::IpNet;
+use zeroize::Zeroizing;
+
+use crate::import::cisco_ios::port;
+use crate::import::cisco_ios::rule::Rule;
+use crate::import::yaml::plain;
+
+/// Stands for the router's key in a command.
+pub(super) const KEY: &str = "<NEW KEY>";
+
+/// Commands for one router, still without its key.
+#[derive(Clone, Debug, Default)]
+pub struct Commands(String);
+
+impl Commands {
+    /// The commands with the router's key; without one, with a placeholder.
+    pub fn text(&self, key: Option<&str>) -> Zeroizing<String> {
+        let key = key.unwrap_or(KEY);
+        // Growing would leave copies of the key behind.
+        let room = self.0.len() + self.0.matches(KEY).count() * key.len();
+        let mut text = Zeroizing::new(String::with_capacity(room));
+        for (index, part) in self.0.split(KEY).enumerate() {
+            text.push_str(if index > 0 { key } else { "" });
+            text.push_str(part);
+        }
+        text
+    }
+
+    fn line(&mut self, line: &str) {
+        self.0.push_str(&plain(line));
+        self.0.push('\n');
+    }
+}
+
+/// One thing that changes on a router.
+struct Change {
+    why: &'static str,
+    over: Vec<String>,
+    back: Vec<String>,
+}
+
+/// All that changes on a router, in order.
+#[derive(Default)]
+pub(super) struct Changes {
+    all: Vec<Change>,
+    /// The router's names of the groups that move.
+    pub(super) groups: Vec<String>,
+}
+
+impl Changes {
+    /// Adds commands, and those that undo them.
+    pub(super) fn add(&mut self, why: &'static str, over: Vec<String>, back: Vec<String>) {
+        self.all.push(Change { why, over, back });
+    }
+
+    /// Puts `new` commands in the place of `old` ones, in the mode that the command `mode` opens.
+    pub(super) fn replace(
+        &mut self,
+        why: &'static str,
+        mode: &str,
+        old: &[String],
+        new: &[String],
+    ) {
+        let swap = |old: &[String], new: &[String]| {
+            let removed = old.iter().map(|command| format!("no {command}"));
+            in_mode(mode, removed.chain(new.iter().cloned()))
+        };
+        self.add(why, swap(old, new), swap(new, old));
+    }
+
+    /// The way over and the way back.
+    pub(super) fn both_ways(&self, router: &str) -> (Commands, Commands) {
+        let over = self.all.iter().map(|it| (Some(it.why), &it.over));
+        let back = self.all.iter().rev().map(|it| (None, &it.back));
+        (
+            self.commands(&format!("Moves {router} to the new key servers."), over),
+            self.commands(
+                &format!("Moves {router} back to the old key servers. Fail-close stays active."),
+                back,
+            ),
+        )
+    }
+
+    fn commands<'a>(
+        &self,
+        title: &str,
+        steps: impl Iterator<Item = (Option<&'static str>, &'a Vec<String>)>,
+    ) -> Commands {
+        let mut commands = Commands::default();
+        commands.line(&format!("! {title}"));
+        commands.line("! These commands were not tried on a router. Read them first, and fill in what is in angle brackets.");
+        commands.line("configure terminal");
+        for (why, lines) in steps {
+            if let Some(why) = why {
+                commands.line(&format!("! {why}"));
+            }
+            lines.iter().for_each(|line| commands.line(line));
+        }
+        commands.line("end");
+        commands.line("! Drop the keys and register again. The router asks whether to proceed.");
+        for group in &self.groups {
+            commands.line(&format!("clear crypto gdoi group {group}"));
+        }
+        commands
+    }
+}
+
+/// Commands in the mode that the command `mode` opens.
+pub(super) fn in_mode(mode: &str, commands: impl IntoIterator<Item = String>) -> Vec<String> {
+    let inner = commands.into_iter().chain(["exit".to_owned()]);
+    let inner = inner.map(|command| format!(" {command}"));
+    std::iter::once(mode.to_owned()).chain(inner).collect()
+}
+
+/// The command that opens an access list.
+pub(super) fn list(name: &str, ipv6: bool) -> String {
+    if ipv6 {
+        format!("ipv6 access-list {name}")
+    } else {
+        format!("ip access-list extended {name}")
+    }
+}
+
+/// The entries of an access list that fit the packets of a rule.
+pub(super) fn entries(rule: &Rule) -> Vec<String> {
+    let action = if rule.permit { "permit" } else { "deny" };
+    let protocol = port::protocol_word(rule.protocol, rule.source.addr().is_ipv6());
+    let destinations = ends(rule.destination, &rule.destination_ports);
+    let mut entries = Vec::new();
+    for source in ends(rule.source, &rule.source_ports) {
+        let each = destinations.iter();
+        entries
+            .extend(each.map(|destination| format!("{action} {protocol} {source} {destination}")));
+    }
+    entries
+}
+
+/// One end of a rule, once for each range of its ports.
+fn ends(net: IpNet, ports: &[(u16, u16)]) -> Vec<String> {
+    let place = match net {
+        _ if net.prefix_len() == 0 => "any".to_owned(),
+        _ if net.prefix_len() == net.max_prefix_len() => format!("host {}", net.addr()),
+        IpNet::V4(net) => format!("{} {}", net.network(), net.hostmask()),
+        IpNet::V6(net) => net.to_string(),
+    };
+    if ports.is_empty() {
+        return vec![place];
+    }
+    let each = ports.iter().map(|(first, last)| {
+        if first == last {
+            format!("{place} eq {first}")
+        } else {
+            format!("{place} range {first} {last}")
+        }
+    });
+    each.collect()
+}

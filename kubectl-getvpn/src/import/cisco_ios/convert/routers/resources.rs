@@ -1,0 +1,195 @@
+//! Resources that ask for nothing but what GDOI can say.
+
+use ipnet::IpNet;
+
+use super::Addresses;
+use super::find::Found;
+use crate::import::cisco_ios::convert::name::Names;
+use crate::import::cisco_ios::convert::rules::{self, GroupRule};
+use crate::import::cisco_ios::convert::{Plan, access, association, group, timing};
+use crate::import::cisco_ios::device::Replay;
+use crate::import::cisco_ios::note::{Notes, Weight};
+use crate::import::yaml::Node;
+
+/// Distance of the numbers of associations: the hundredth has the largest there is.
+const STEP: i64 = 100;
+
+/// The GetVpnGroup.
+pub(super) fn group(
+    plan: &Plan<'_>,
+    addresses: &Addresses,
+    routers: &[Found<'_>],
+    notes: &mut Notes,
+) -> Node {
+    let (device, old, server) = plan.first();
+    let timing =
+        timing::decide(device, server, notes).without_prestaged_keys(device, server, notes);
+    explain(plan, notes);
+    let gdoi = Node::fields().with("mode", "Allowed").with_some(
+        "acknowledgements",
+        (!server.standard_acknowledgements).then_some("Disabled"),
+    );
+    let replicas = i64::try_from(addresses.key_servers.len()).unwrap_or(1);
+    let traffic = Node::fields()
+        .with("prestagedKeys", 0)
+        .with_some("lifetimeSeconds", timing.traffic_seconds)
+        .with_some("lifetimeKilobytes", timing.traffic_kilobytes);
+    let spec = Node::fields()
+        .with("groupID", group::group_id(plan, device, old, notes))
+        .with("description", group::description(device, old))
+        .with_some("direction", server.receive_only.then_some("ReceiveOnly"))
+        .with("keyServers", Node::fields().with("replicas", replicas))
+        .with("authentication", access::by_pre_shared_key(&plan.name))
+        .with_some("authorization", authorization(plan, routers, notes))
+        .with("registration", Node::fields().with("gdoi", gdoi))
+        .with("traffic", traffic)
+        .with("rekey", group::rekey(device, server, &timing, notes));
+    group::object("GetVpnGroup", &plan.name, spec)
+}
+
+/// Notes about registration and rekeys.
+fn explain(plan: &Plan<'_>, notes: &mut Notes) {
+    let (device, _, server) = plan.first();
+    let mut add = |line, weight, message: &str| notes.add(device.source, line, weight, message);
+    let ike = &device.ike;
+    if let Some(line) = ike.pre_shared_keys.first() {
+        let message = "pre-shared keys are not taken over: each router gets a new random one";
+        add(*line, Weight::Changed, message);
+    }
+    for policy in &ike.policies {
+        if policy.pre_shared == Some(false) {
+            let message = "certificates are not taken over: each router gets a pre-shared key";
+            add(policy.line, Weight::Lost, message);
+        } else if !super::changes::is_enough(policy) {
+            let message =
+                "routers get a policy with AES-256, SHA-256 and group 14 for the new key servers";
+            add(policy.line, Weight::Changed, message);
+        }
+    }
+    if let Some((line, label)) = &server.signing_key {
+        let message = format!(
+            "the RSA key `{label}` is not needed: the new key servers create one, and routers learn it when they register; it signs with SHA-256 (`registration.gdoi.signatureHash`)"
+        );
+        add(*line, Weight::Hint, &message);
+    }
+    if server.redundancy {
+        let message = "the new key servers cannot cooperate with the old ones, whose protocol is not public; their priorities are in their own configuration";
+        add(server.line, Weight::Lost, message);
+    }
+    if server.unicast && !server.standard_acknowledgements {
+        let message = "Cisco's own acknowledgements of rekeys are not understood, so none are asked for; set `registration.gdoi.acknowledgements: Required` if all routers send those of RFC 8263";
+        add(server.line, Weight::Changed, message);
+    }
+}
+
+/// Key servers know a router by its address alone.
+fn authorization(plan: &Plan<'_>, routers: &[Found<'_>], notes: &mut Notes) -> Option<Node> {
+    let (device, _, server) = plan.first();
+    let (by_address, by_name) = (
+        server.authorization_address.as_ref(),
+        server.authorization_identity.as_ref(),
+    );
+    let (line, _) = by_name.or(by_address)?;
+    let listed = by_address.and_then(|(_, name)| device.access_lists.get(name));
+    let listed = listed.map(access::allowed);
+    let fits = |nets: &[IpNet]| (1..=access::MOST).contains(&nets.len());
+    if let Some(nets) = listed.as_ref().filter(|it| by_name.is_none() && fits(it)) {
+        return Some(access::by_addresses(nets));
+    }
+    let known: Vec<IpNet> = routers
+        .iter()
+        .filter(|router| router.joins(plan))
+        // Of several groups, only its configuration says which a router is in.
+        .filter(|router| router.device.is_some() || router.memberships.len() == 1)
+        .flat_map(|router| &router.addresses)
+        .map(|address| IpNet::V4((*address).into()))
+        .filter(|host| (listed.iter()).all(|nets| nets.iter().any(|net| net.contains(host))))
+        .collect();
+    let known = IpNet::aggregate(&known);
+    let why = if by_name.is_some() {
+        "routers are known by their addresses, not by names or subjects"
+    } else {
+        "the access list is missing, permits nothing or is too long"
+    };
+    if fits(&known) {
+        let message = format!(
+            "{why}; only the routers of this import may join: add other members to `authorization.addresses`"
+        );
+        notes.add(device.source, *line, Weight::Changed, message);
+        return Some(access::by_addresses(&known));
+    }
+    let message = format!(
+        "{why}; every member with a pre-shared key could join; put `authorization address ipv4 LIST` with 1 to {} prefixes in its place in the file, or import the configurations of its routers too",
+        access::MOST
+    );
+    notes.refuse(device.source, *line, message);
+    None
+}
+
+/// A SecurityAssociation for each rule that permits: one key of GCM may serve only one.
+pub(super) fn associations(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Vec<Node> {
+    let (device, _, server) = plan.first();
+    let permits = plan.split.iter().flat_map(|split| &split.permits);
+    let mut nodes = Vec::new();
+    for ((place, rule), count) in permits.zip(1..) {
+        let old = &server.associations[*place];
+        let transform = Node::fields()
+            .with("encryption", association::encryption(device, old, notes))
+            .with("encapsulation", "ESP");
+        let (seconds, kilobytes) = timing::of_association(device, old, notes);
+        let mut lost = |message: &str| notes.add(device.source, old.line, Weight::Lost, message);
+        if kilobytes.is_some() || device.lifetime_kilobytes.is_some() {
+            lost("routers are not told a lifetime in kilobytes; it holds for other members only");
+        }
+        let replay = match association::replay(device, old) {
+            Replay::Disabled => "Disabled",
+            Replay::Counter => {
+                lost(
+                    "routers no longer detect replayed packets: their one counter does not work with several senders; other members keep one for each sender",
+                );
+                "Counter"
+            }
+            Replay::Time(_) => {
+                lost(
+                    "time-based anti-replay is Cisco's own and is not offered to routers, which no longer detect replayed packets; other members keep a counter for each sender",
+                );
+                "Counter"
+            }
+        };
+        let rule = GroupRule {
+            one_way: !rule.is_symmetric() && !rule.is_multicast(),
+            rule: rule.clone(),
+        };
+        let spec = Node::fields()
+            .with("groupRef", reference(plan))
+            .with("order", count * STEP)
+            .with("transform", transform)
+            .with_some("lifetimeSeconds", seconds)
+            .with_some("lifetimeKilobytes", kilobytes)
+            .with("antiReplay", Node::fields().with("mode", replay))
+            .with("rules", Node::List(rules::rule_nodes("permit", &[rule])));
+        let base: String = plan.name.chars().take(40).collect();
+        let name = names.unique(&format!("{base}-sa-{}-{count}", old.number), 63);
+        nodes.push(group::object("SecurityAssociation", &name, spec));
+    }
+    nodes
+}
+
+/// A GroupMember for members that are no routers, where no router's configuration gives one.
+pub(super) fn gateways(
+    plan: &Plan<'_>,
+    plans: &[Plan<'_>],
+    names: &mut Names,
+    notes: &mut Notes,
+) -> Node {
+    let bypass = super::bypass(plan, plans, None, Vec::new(), notes);
+    let spec = Node::fields()
+        .with("groupRef", reference(plan))
+        .with_some("bypass", bypass.map(Node::List));
+    let name = names.unique(&format!("{}-gateways", plan.name), 63);
+    group::object("GroupMember", &name, spec)
+}
+
+fn reference(plan: &Plan<'_>) -> Node {
+    Node::fields().with("name", plan.name.as_str())
+}

@@ -1,0 +1,229 @@
+//! The lists of a key server in two parts: what GDOI tells members to encrypt, and what each member must exempt by itself.
+//!
+//! A member reads its own list before everything that it is told. So an entry that denies moves in front of all that permit, and
+//! may do so only when it takes no packet from an entry that stood before it.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use operator_core::group::MOST_PERMITS;
+
+use crate::import::cisco_ios::address;
+use crate::import::cisco_ios::convert::{Plan, portions};
+use crate::import::cisco_ios::device::{Device, Server};
+use crate::import::cisco_ios::note::{Notes, Weight};
+use crate::import::cisco_ios::port::UDP;
+use crate::import::cisco_ios::rule::{self, Role, Rule};
+
+/// The port of GDOI.
+const PORT: u16 = 848;
+/// Most security associations that the ports of one rule become.
+const MOST_PORTS: usize = 8;
+
+/// Everything that the old lists encrypt fits one of `permits` and none of `exemptions`.
+#[derive(Debug, Default)]
+pub(in crate::import::cisco_ios::convert) struct Split {
+    /// Rules with one port or all at each end, each with the place of its `sa ipsec` in the configuration.
+    pub(super) permits: Vec<(usize, Rule)>,
+    /// What the old lists leave unencrypted of those.
+    pub(super) exemptions: Vec<Rule>,
+    /// GDOI with the new key servers, where it would be encrypted otherwise.
+    pub(super) registrations: Vec<Rule>,
+}
+
+impl Split {
+    pub(super) fn of(plan: &Plan<'_>, key_servers: &[Ipv4Addr], notes: &mut Notes) -> Self {
+        let (device, group, server) = plan.first();
+        let rules = reachable(written(device, server, notes));
+        let mut split = Self {
+            permits: permits(&rules, device.source, notes),
+            ..Self::default()
+        };
+        let count = split.permits.len();
+        if count == 0 {
+            let message = format!(
+                "group `{}` encrypts nothing; it needs an `sa ipsec` whose list has an entry that permits",
+                group.name
+            );
+            notes.refuse(device.source, server.line, message);
+        } else if count > MOST_PERMITS {
+            let message = format!(
+                "group `{}` needs {count} security associations, one for each entry that permits; with the {MOST_PERMITS} that are possible some traffic would go unencrypted; summarise prefixes in the file",
+                group.name
+            );
+            notes.refuse(device.source, server.line, message);
+            return Self::default();
+        }
+        split.exempt(&rules, device.source, notes);
+        let registrations = key_servers.iter().flat_map(|it| registration(*it));
+        split.registrations = registrations.filter(|it| split.may_encrypt(it)).collect();
+        if !split.registrations.is_empty() {
+            let message = format!(
+                "routers leave UDP from port {PORT} to port {PORT} of the new key servers, and back, unencrypted: they need it to get keys, and GDOI protects itself"
+            );
+            notes.add(device.source, server.line, Weight::Changed, message);
+        }
+        split
+    }
+
+    /// Whether some packet of `rule` may be one that is encrypted.
+    pub(super) fn may_encrypt(&self, rule: &Rule) -> bool {
+        self.permits.iter().any(|(_, permit)| permit.overlaps(rule))
+            && !self.exemptions.iter().any(|it| it.covers(rule))
+    }
+
+    /// Whether it is about IPv6. On IOS a group has one family.
+    pub(super) fn is_ipv6(&self) -> bool {
+        let mut permits = self.permits.iter();
+        permits.all(|(_, rule)| rule.source.addr().is_ipv6())
+    }
+
+    fn exempt(&mut self, rules: &[(usize, Rule)], source: usize, notes: &mut Notes) {
+        for (index, (_, deny)) in rules.iter().enumerate().filter(|(_, it)| !it.1.permit) {
+            let cuts = |(_, other): &&(usize, Rule)| other.permit && other.overlaps(deny);
+            let (before, after) = rules.split_at(index);
+            let (weight, why) = match (before.iter().find(cuts), after.iter().find(cuts)) {
+                (None, _) if self.may_encrypt(deny) => {
+                    self.exemptions.push(deny.clone());
+                    let why = "GDOI cannot tell members what to leave unencrypted; the entry moves into the list of each router, and into `bypass` of the other members";
+                    (Weight::Changed, why.to_owned())
+                }
+                (Some((_, earlier)), Some(_)) => (
+                    Weight::Lost,
+                    format!(
+                        "a member's own list comes first, where it would leave part of `{}` unencrypted; the entry is left out, and what later entries permit of it is encrypted",
+                        earlier.text
+                    ),
+                ),
+                _ => (
+                    Weight::Hint,
+                    "not needed: no later entry permits any of it".to_owned(),
+                ),
+            };
+            notes.add(source, deny.line, weight, format!("`{}`: {why}", deny.text));
+        }
+        for deny in &self.exemptions {
+            if self.may_encrypt(&deny.mirrored()) {
+                let message = format!(
+                    "`{}`: the list has no entry for the way back; a member compares what arrives with its own list reversed, so it drops these packets from other members, and accepts the way back unencrypted; add that entry to the file, or remove this one",
+                    deny.text
+                );
+                notes.add(source, deny.line, Weight::Changed, message);
+            }
+        }
+    }
+}
+
+/// The rules of all lists in the order in which members read them, each with the place of its `sa ipsec`.
+fn written(device: &Device, server: &Server, notes: &mut Notes) -> Vec<(usize, Rule)> {
+    let mut associations: Vec<_> = server.associations.iter().enumerate().collect();
+    associations.sort_by_key(|(_, association)| association.number);
+    let mut lists = Vec::new();
+    for (place, association) in associations {
+        if association.lists.is_empty() {
+            let message = format!(
+                "`sa ipsec {}` has no `match address`; it encrypts nothing and is left out",
+                association.number
+            );
+            notes.add(device.source, association.line, Weight::Lost, message);
+        }
+        for (line, name) in &association.lists {
+            let Some(list) = device.access_lists.get(name) else {
+                let message = format!(
+                    "there is no access list `{name}` in this configuration, so what it encrypts would go unencrypted; add it to the file"
+                );
+                notes.refuse(device.source, *line, message);
+                continue;
+            };
+            let rules = rule::expand(device, list, Role::Group, notes);
+            if rules.len() >= rule::MOST_RULES {
+                let message = format!(
+                    "the access list `{name}` is too long to be read to its end; summarise prefixes in the file"
+                );
+                notes.refuse(device.source, *line, message);
+                continue;
+            }
+            lists.push((place, rules));
+        }
+    }
+    let all = lists.iter().flat_map(|(_, rules)| rules);
+    let too_many = all.filter(|rule| rule.permit).count() > MOST_PERMITS;
+    let lists = lists.into_iter().flat_map(|(place, mut rules)| {
+        if too_many {
+            rules = portions::summarised(rules);
+        }
+        rules.into_iter().map(move |rule| (place, rule))
+    });
+    lists.collect()
+}
+
+/// Without the rules that can never be the first to fit. One that denies behind one that permits stays, for its note.
+fn reachable(rules: Vec<(usize, Rule)>) -> Vec<(usize, Rule)> {
+    let mut kept: Vec<(usize, Rule)> = Vec::new();
+    for (place, rule) in rules {
+        let hides = |earlier: &Rule| (rule.permit || !earlier.permit) && earlier.covers(&rule);
+        if !kept.iter().any(|(_, earlier)| hides(earlier)) {
+            kept.push((place, rule));
+        }
+    }
+    kept
+}
+
+/// The rules that permit, with one port or all at each end.
+fn permits(rules: &[(usize, Rule)], source: usize, notes: &mut Notes) -> Vec<(usize, Rule)> {
+    let mut permits = Vec::new();
+    for (place, rule) in rules.iter().filter(|(_, rule)| rule.permit) {
+        let mut ends = [&rule.source_ports, &rule.destination_ports].map(|it| single_ports(it));
+        if ends[0].len() * ends[1].len() > MOST_PORTS {
+            ends = [vec![Vec::new()], vec![Vec::new()]];
+        }
+        let written = [&rule.source_ports, &rule.destination_ports];
+        let mut compared = written.iter().zip(&ends);
+        if compared.any(|(written, end)| !written.is_empty() && end.contains(&Vec::new())) {
+            let message = format!(
+                "`{}`: GDOI names one port or all; packets with other ports are encrypted too",
+                rule.text
+            );
+            notes.add(source, rule.line, Weight::Changed, message);
+        }
+        for source_ports in &ends[0] {
+            permits.extend(ends[1].iter().map(|destination_ports| {
+                let single = Rule {
+                    source_ports: source_ports.clone(),
+                    destination_ports: destination_ports.clone(),
+                    ..rule.clone()
+                };
+                (*place, single)
+            }));
+        }
+    }
+    reachable(permits)
+}
+
+/// Each port by itself, or all ports when there are too many. On the wire port 0 means all.
+fn single_ports(ranges: &[(u16, u16)]) -> Vec<Vec<(u16, u16)>> {
+    let ports = ranges.iter().flat_map(|(first, last)| *first..=*last);
+    let ports: Vec<u16> = ports.take(MOST_PORTS + 1).collect();
+    if ports.is_empty() || ports.len() > MOST_PORTS || ports.contains(&0) {
+        return vec![Vec::new()];
+    }
+    ports.into_iter().map(|port| vec![(port, port)]).collect()
+}
+
+/// GDOI to a key server and from it.
+fn registration(key_server: Ipv4Addr) -> [Rule; 2] {
+    let there = Rule {
+        line: 0,
+        joined: Vec::new(),
+        text: String::new(),
+        sequence: None,
+        permit: false,
+        widened: false,
+        protocol: Some(UDP),
+        source: address::any_ipv4(),
+        destination: address::host(IpAddr::V4(key_server)),
+        source_ports: vec![(PORT, PORT)],
+        destination_ports: vec![(PORT, PORT)],
+    };
+    let back = there.mirrored();
+    [there, back]
+}

@@ -1,0 +1,72 @@
+//! `import cisco-ios --keep-routers`: where keys go, and where they do not.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::Command;
+
+use super::support::directory;
+use crate::command_line::{PLUGIN, finish};
+
+/// Imports a sample in `home`.
+fn import(home: &Path, sample: &str, flags: &str) -> (i32, String, String) {
+    let mut command = Command::new(PLUGIN);
+    command.current_dir(home).args(["import", "cisco-ios"]);
+    command.arg(directory().join("configurations").join(sample));
+    finish(command.args(flags.split(' ')))
+}
+
+#[test]
+fn each_router_gets_a_key_of_its_own_in_private_files_that_are_never_replaced() {
+    let home = tempfile::tempdir().expect("a directory");
+    let flags = "--keep-routers out --key-server 192.0.2.10 --router 10.1.0.1,10.2.0.1";
+    let (code, resources, notes) = import(home.path(), "01-key-server-unicast.cfg", flags);
+    assert_eq!(code, 0, "{notes}");
+    let out = home.path().join("out");
+    let mode = |path: &Path| fs::metadata(path).expect("there").permissions().mode() & 0o777;
+    assert_eq!(mode(&out), 0o700);
+    let files = fs::read_dir(&out).expect("a directory");
+    let modes = files.map(|file| mode(&file.expect("a file").path()));
+    assert_eq!(Vec::from_iter(modes), [0o600; 5]);
+    let read = |name: &str| fs::read_to_string(out.join(name)).expect("a file");
+    let table = read("psk.yaml");
+    let entries: Vec<serde_json::Value> = serde_saphyr::from_str(&table).expect("YAML");
+    for (entry, address) in entries.iter().zip(["10.1.0.1", "10.2.0.1"]) {
+        assert_eq!(entry["identity"]["value"], address);
+        let digits = entry["key"].as_str().expect("a key");
+        let key = String::from_utf8(hex::decode(digits).expect("digits")).expect("text");
+        assert_eq!(key.len(), 64);
+        let commands = read(&format!("router-{}.cfg", address.replace('.', "-")));
+        assert!(commands.contains(&format!("\ncrypto isakmp key {key} address 192.0.2.10\n")));
+        for shown in [&resources, &notes] {
+            assert!(!shown.contains(&key) && !shown.contains(digits));
+        }
+    }
+    assert_ne!(entries[0]["key"], entries[1]["key"]);
+
+    let (code, resources, error) = import(home.path(), "01-key-server-unicast.cfg", flags);
+    assert_eq!((code, resources.as_str()), (2, ""));
+    assert!(error.contains("name a new directory"), "{error}");
+    assert_eq!(read("psk.yaml"), table);
+}
+
+#[test]
+fn wrong_flags_and_files_write_nothing() {
+    let home = tempfile::tempdir().expect("a directory");
+    for (flags, words) in [
+        ("--keep-routers out", "--key-server"),
+        ("--key-server 192.0.2.10", "--keep-routers"),
+        ("--router 10.1.0.1", "--keep-routers"),
+        ("--keep-routers out --key-server 0.0.0.0", "one host"),
+        ("--keep-routers out --key-server 10.0.6.2", "old key server"),
+        (
+            "--keep-routers out --key-server 192.0.2.10 --router 192.0.2.10",
+            "named twice",
+        ),
+    ] {
+        let (code, resources, error) = import(home.path(), "01-key-server-unicast.cfg", flags);
+        assert_eq!((code, resources.as_str()), (2, ""), "{flags}");
+        assert!(error.contains(words), "{flags}: {error}");
+        assert!(!home.path().join("out").exists());
+    }
+}
