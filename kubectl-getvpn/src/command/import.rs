@@ -84,11 +84,11 @@ fn for_routers(
         )),
         _ => LabError::file("create", directory)(error),
     })?;
-    write(&routers, directory)?;
+    write(&import, &routers, directory)?;
     tell(&import);
     let keyed = routers.iter().filter(|it| !it.addresses.is_empty());
     runtime::complain!(
-        "{}: commands for each router, and {KEYS} for the key servers; routers with a new key: {}. Keep these files secret",
+        "{}: commands for each router, and {KEYS} and the policy of each group for the key servers; routers with a new key: {}. Keep these files secret",
         directory.display(),
         keyed.count()
     );
@@ -96,7 +96,7 @@ fn for_routers(
 }
 
 /// Gives each router whose address is known a new key, and writes all files.
-fn write(routers: &[Router], directory: &Path) -> Result<(), LabError> {
+fn write(import: &Import, routers: &[Router], directory: &Path) -> Result<(), LabError> {
     let file = |name: &str, parts: &[Zeroizing<String>]| {
         let path = directory.join(name);
         let written = private_file::create(&path).and_then(|mut file| {
@@ -105,6 +105,13 @@ fn write(routers: &[Router], directory: &Path) -> Result<(), LabError> {
         });
         written.map_err(LabError::file("write", &path))
     };
+    for policy in import.policies() {
+        let name = format!("{}.policy.json", policy.name);
+        file(
+            &name,
+            &[format!("{:#}\n", serde_json::json!(policy)).into()],
+        )?;
+    }
     let head = "# Add these entries to the `preSharedKeysFile` of every key server.\n";
     let mut entries = vec![Zeroizing::new(head.to_owned())];
     for router in routers {

@@ -45,6 +45,8 @@ fn a_router_joins_an_imported_group_with_what_its_commands_say() {
     };
 
     let rig = Rig::up_text(&resources, "imported", Some(2)).expect("lab");
+    let policy = serde_json::from_str(&read("getvpn-group.policy.json"));
+    assert_eq!(rig.lab.groups[0].policy, policy.expect("a policy"));
     for node in rig.lab.key_servers() {
         let path = node.configuration.with_file_name("psk.yaml");
         let keys = fs::read_to_string(&path).expect("keys of the others");

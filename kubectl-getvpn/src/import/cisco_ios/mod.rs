@@ -28,6 +28,9 @@ mod text;
 pub use convert::routers::{Addresses, Commands, Router};
 pub use note::{Note, Weight};
 
+use crds::policy::GroupPolicy;
+use operator_core::{namespace, policy};
+
 use super::yaml::{Node, plain};
 
 #[derive(Clone, Copy, Debug)]
@@ -64,6 +67,18 @@ impl Import {
             text.push_str(&object.document());
         }
         text
+    }
+
+    /// What key servers take of the groups that are accepted.
+    pub fn policies(&self) -> Vec<GroupPolicy> {
+        let Ok(all) = crds::load("result", &self.yaml()) else {
+            return Vec::new();
+        };
+        let judgement = namespace::validate(&all.groups, &all.security_associations, &all.members);
+        let groups = judgement.groups.iter();
+        groups
+            .filter_map(|judged| policy::build(judged.outcome.as_ref().ok()?).ok())
+            .collect()
     }
 
     /// How many resources there are.

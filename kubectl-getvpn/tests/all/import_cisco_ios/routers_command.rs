@@ -27,7 +27,7 @@ fn each_router_gets_a_key_of_its_own_in_private_files_that_are_never_replaced() 
     assert_eq!(mode(&out), 0o700);
     let files = fs::read_dir(&out).expect("a directory");
     let modes = files.map(|file| mode(&file.expect("a file").path()));
-    assert_eq!(Vec::from_iter(modes), [0o600; 5]);
+    assert_eq!(Vec::from_iter(modes), [0o600; 6]);
     let read = |name: &str| fs::read_to_string(out.join(name)).expect("a file");
     let table = read("psk.yaml");
     let entries: Vec<serde_json::Value> = serde_saphyr::from_str(&table).expect("YAML");
