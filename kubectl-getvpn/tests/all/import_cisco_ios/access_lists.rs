@@ -22,13 +22,16 @@ fn in_the_lists_of_a_member_deny_lets_go_in_clear_and_permit_does_not() {
         .collect();
     assert_eq!(bypass, [None, Some(88)]);
     let fail_closed = member.fail_closed.as_ref().expect("fail-close");
-    // The flows of SSH are one: a flow stands for both ways. The `permit ip any any` is no flow.
+    // SSH to the member and from it are two flows, each with its answers. The `permit ip any any` is no flow.
     let allowed: Vec<Protocol> = fail_closed
         .allow_clear
         .iter()
         .map(|flow| flow.protocol)
         .collect();
-    assert_eq!(allowed, [Protocol::Tcp, Protocol::Ospf, Protocol::Tcp]);
+    assert_eq!(
+        allowed,
+        [Protocol::Tcp, Protocol::Tcp, Protocol::Ospf, Protocol::Tcp]
+    );
     assert_eq!(
         fail_closed.local_bypass,
         LocalBypass::Exclude,

@@ -97,23 +97,38 @@ spec:
     # line 24: deny ip 10.7.9.0 0.0.0.255 any
     - name: local-10
       source: 10.7.9.0/24
+      destination: 0.0.0.0/0
     # line 25: deny eigrp any any
     - name: local-20
       protocolNumber: 88
+      source: 0.0.0.0/0
+      destination: 0.0.0.0/0
   failureMode: FailClosed
   failClosed:
     allowClear:
       # line 27: deny tcp any eq 22 any
       - name: fail-close-10
         protocol: TCP
+        source: 0.0.0.0/0
+        destination: 0.0.0.0/0
         sourcePorts:
           - "22"
-      # line 29: deny ospf any any
+      # line 28: deny tcp any any eq 22
       - name: fail-close-20
-        protocol: OSPF
-      # line 30: deny tcp any eq 443 host 10.0.0.20
-      - name: fail-close-30
         protocol: TCP
+        source: 0.0.0.0/0
+        destination: 0.0.0.0/0
+        destinationPorts:
+          - "22"
+      # line 29: deny ospf any any
+      - name: fail-close-30
+        protocol: OSPF
+        source: 0.0.0.0/0
+        destination: 0.0.0.0/0
+      # line 30: deny tcp any eq 443 host 10.0.0.20
+      - name: fail-close-40
+        protocol: TCP
+        source: 0.0.0.0/0
         destination: 10.0.0.20/32
         sourcePorts:
           - "443"

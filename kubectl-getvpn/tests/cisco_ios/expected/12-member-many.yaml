@@ -32,6 +32,7 @@ spec:
     # line 30: deny tcp any host 10.5.5.5 eq 8443
     - name: acl-120-10
       protocol: TCP
+      source: 0.0.0.0/0
       destination: 10.5.5.5/32
       destinationPorts:
         - "8443"

@@ -24,6 +24,8 @@ spec:
     # line 20: deny udp any any eq ntp
     - name: fc-10
       protocol: UDP
+      source: 0.0.0.0/0
+      destination: 0.0.0.0/0
       destinationPorts:
         - "123"
   failureMode: FailClosed
@@ -32,6 +34,8 @@ spec:
       # line 20: deny udp any any eq ntp
       - name: fc-10
         protocol: UDP
+        source: 0.0.0.0/0
+        destination: 0.0.0.0/0
         destinationPorts:
           - "123"
     localBypass: Exclude

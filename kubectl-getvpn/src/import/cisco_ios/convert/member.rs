@@ -3,7 +3,7 @@
 use super::Plan;
 use super::name::{self, Names};
 use super::routers;
-use super::rules::{self, Form};
+use super::rules::{self};
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, Interface};
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::cisco_ios::rule::{self, Role, Rule};
@@ -124,10 +124,10 @@ fn member(
     let beside_routers = plan.filter(|plan| plan.split.is_some());
     let bypass = match beside_routers {
         Some(plan) => {
-            let own = clear_rules(device, map.list.as_ref(), false, Form::Exact, notes);
+            let own = clear_rules(device, map.list.as_ref(), false, notes);
             routers::bypass(plan, plans, Some(device), own, notes)
         }
-        None => flows(device, map.list.as_ref(), false, Form::Short, notes),
+        None => flows(device, map.list.as_ref(), false, notes),
     };
     let (failure_mode, fail_closed) = failure(
         device,
@@ -231,7 +231,6 @@ fn clear_rules(
     device: &Device,
     list: Option<&(usize, String)>,
     fail_close: bool,
-    form: Form,
     notes: &mut Notes,
 ) -> Vec<Rule> {
     let Some((line, name)) = list else {
@@ -245,7 +244,7 @@ fn clear_rules(
         return Vec::new();
     };
     let rules = rule::expand(device, list, Role::Member, notes);
-    let mut flows = rules::clear_flows(rules, fail_close, form, device.source, notes);
+    let mut flows = rules::clear_flows(rules, fail_close, device.source, notes);
     if let Some(beyond) = flows.get(MOST_FLOWS) {
         let message =
             format!("a list has at most {MOST_FLOWS} flows; from here on they are left out");
@@ -260,17 +259,16 @@ fn flows(
     device: &Device,
     list: Option<&(usize, String)>,
     fail_close: bool,
-    form: Form,
     notes: &mut Notes,
 ) -> Option<Vec<Entry>> {
-    let flows = clear_rules(device, list, fail_close, form, notes);
+    let flows = clear_rules(device, list, fail_close, notes);
     let (_, name) = list?;
     let name = if name.starts_with(|c: char| c.is_ascii_digit()) {
         format!("acl-{name}")
     } else {
         name.clone()
     };
-    let nodes = rules::flow_nodes(&name, &flows, form);
+    let nodes = rules::flow_nodes(&name, &flows);
     (!nodes.is_empty()).then_some(nodes)
 }
 
@@ -284,12 +282,7 @@ fn failure(
 ) -> (&'static str, Option<Node>) {
     match device.fail_close.get(&map.name) {
         Some(fail_close) if fail_close.active => {
-            let form = if beside_routers {
-                Form::Exact
-            } else {
-                Form::Short
-            };
-            let allow = flows(device, fail_close.list.as_ref(), true, form, notes);
+            let allow = flows(device, fail_close.list.as_ref(), true, notes);
             if allow.is_none() {
                 let message = "without keys nothing goes unencrypted but registration itself; see to it that the host can still be reached";
                 notes.add(device.source, fail_close.line, Weight::Hint, message);

@@ -23,15 +23,6 @@ impl GroupRule {
     }
 }
 
-/// How the entries of a member's list become flows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Form {
-    /// An entry and its way back are one flow, and `any` is of both families.
-    Short,
-    /// Entry by entry, each of its own family: the member must agree with routers that have the same list.
-    Exact,
-}
-
 /// Joins each rule with its way back where these follow one another, and says where there is no way back.
 pub(super) fn joined(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<GroupRule> {
     let all = rules.clone();
@@ -71,7 +62,6 @@ pub(super) fn joined(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<
 pub(super) fn clear_flows(
     rules: Vec<Rule>,
     fail_close: bool,
-    form: Form,
     source: usize,
     notes: &mut Notes,
 ) -> Vec<Rule> {
@@ -95,9 +85,7 @@ pub(super) fn clear_flows(
             held_back.push(rule);
             continue;
         }
-        let known = flows
-            .iter()
-            .any(|flow| flow.fits_same(&rule) || (form == Form::Short && rule.is_mirror_of(flow)));
+        let known = flows.iter().any(|flow| flow.fits_same(&rule));
         let hider = held_back.iter().find(|earlier| earlier.overlaps(&rule));
         match hider {
             Some(earlier) if !earlier.widened && earlier.covers(&rule) => {
@@ -118,8 +106,8 @@ pub(super) fn clear_flows(
     flows
 }
 
-/// What a rule and a flow have in common; the ends are left out of a flow when they are any.
-fn common(mut node: Node, rule: &Rule, any_is_absent: bool) -> Node {
+/// What a rule and a flow have in common. `any` is written as a network: it is of one IP version.
+fn common(mut node: Node, rule: &Rule) -> Node {
     let ipv6 = matches!(rule.source, IpNet::V6(_));
     let (word, number) = protocol(rule.protocol, ipv6);
     let ports = |ranges: &[(u16, u16)]| {
@@ -132,12 +120,11 @@ fn common(mut node: Node, rule: &Rule, any_is_absent: bool) -> Node {
         }))
         .unless_empty()
     };
-    let end = |net: &IpNet| (!any_is_absent || net.prefix_len() > 0).then(|| net.to_string());
     node = node
         .with_some("protocol", word)
         .with_some("protocolNumber", number.map(i64::from))
-        .with_some("source", end(&rule.source))
-        .with_some("destination", end(&rule.destination))
+        .with("source", rule.source.to_string())
+        .with("destination", rule.destination.to_string())
         .with_some("sourcePorts", ports(&rule.source_ports))
         .with_some("destinationPorts", ports(&rule.destination_ports));
     node
@@ -183,7 +170,7 @@ pub(super) fn rule_nodes(list: &str, rules: &[GroupRule]) -> Vec<Entry> {
             let node = Node::fields()
                 .with("name", rule_name(list, rule, index, &mut names))
                 .with("action", action);
-            common(node, rule, false)
+            common(node, rule)
                 .with_some("mirror", one_way.then_some("Disabled"))
                 .commented(comment(rule))
         })
@@ -191,14 +178,14 @@ pub(super) fn rule_nodes(list: &str, rules: &[GroupRule]) -> Vec<Entry> {
 }
 
 /// Flows of a member.
-pub(super) fn flow_nodes(list: &str, flows: &[Rule], form: Form) -> Vec<Entry> {
+pub(super) fn flow_nodes(list: &str, flows: &[Rule]) -> Vec<Entry> {
     let mut names = Names::default();
     flows
         .iter()
         .enumerate()
         .map(|(index, rule)| {
             let node = Node::fields().with("name", rule_name(list, rule, index, &mut names));
-            common(node, rule, form == Form::Short).commented(comment(rule))
+            common(node, rule).commented(comment(rule))
         })
         .collect()
 }

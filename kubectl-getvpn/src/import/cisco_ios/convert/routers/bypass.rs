@@ -2,7 +2,7 @@
 
 use crate::import::cisco_ios::convert::Plan;
 use crate::import::cisco_ios::convert::member::MOST_FLOWS;
-use crate::import::cisco_ios::convert::rules::{self, Form};
+use crate::import::cisco_ios::convert::rules::{self};
 use crate::import::cisco_ios::device::Device;
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::cisco_ios::rule::Rule;
@@ -44,6 +44,6 @@ pub(in crate::import::cisco_ios::convert) fn bypass(
         );
         notes.add(device.source, rule.line, Weight::Lost, message);
     }
-    let nodes = rules::flow_nodes("deny", &flows, Form::Exact);
+    let nodes = rules::flow_nodes("deny", &flows);
     (!nodes.is_empty()).then_some(nodes)
 }
