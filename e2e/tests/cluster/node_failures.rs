@@ -1,7 +1,9 @@
 //! Whatever happens to a node and its agent, its pods send nothing unencrypted, and come back.
 
 use std::fs;
+use std::io::Write as _;
 use std::net::IpAddr;
+use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use e2e::cluster::{
@@ -169,6 +171,17 @@ fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_thei
         watch.protect(pods.expect("pods").iter().filter_map(|it| ip(it).ok()));
     };
     protect();
+
+    // As if a new agent had come, and were removed again before it was ready.
+    let node = process(&cluster, "init", NODES[1]).pid;
+    let socket = format!("/proc/{node}/root/run/getvpn/node/agent.sock");
+    let mut successor = UnixStream::connect(&socket).expect("the agent");
+    writeln!(successor, "\"HandOver\"").expect("asked");
+    fs::remove_file(&socket).expect("removed");
+    let listens = || Ok(UnixStream::connect(&socket).ok());
+    Cluster::wait_for("the agent to be back", LIMIT, listens).expect("restarted");
+    site.all_talk();
+    site.settled(AGENTS);
 
     let reports = site.while_broken("agents replaced", || {
         site.agents(&["rollout", "restart", AGENTS]);

@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::unistd::Pid;
 
 use super::chain::Chain;
 use super::member::{self, KEYS};
@@ -27,6 +28,9 @@ const LONGEST: u64 = 64 << 10;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Least time between two looks at the network configurations: another plugin may undo ours each time.
 const CALM: Duration = Duration::from_millis(200);
+
+/// How long the next agent may be away before this one takes its place again.
+const ABANDONED: Duration = Duration::from_secs(3);
 
 /// What all threads share.
 struct Agent {
@@ -77,6 +81,20 @@ pub fn run(arguments: &NodeAgentArguments) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Stops this agent once the one that replaced it is gone, as when an upgrade is undone half way. The kubelet starts it again, and it
+/// takes the members back.
+fn stop_without_successor() {
+    let mut answered = Instant::now();
+    while answered.elapsed() < ABANDONED {
+        std::thread::sleep(CALM);
+        if UnixStream::connect(socket()).is_ok() {
+            answered = Instant::now();
+        }
+    }
+    tracing::warn!("the agent that replaced this one is gone; restarting");
+    let _ = kill(Pid::this(), Signal::SIGTERM);
 }
 
 impl Agent {
@@ -174,6 +192,7 @@ impl Agent {
             Request::HandOver => {
                 self.is_replaced.store(true, Ordering::Relaxed);
                 self.members.close();
+                std::thread::spawn(stop_without_successor);
                 Ok(())
             }
             Request::Check { id } if is_id(&id) => member::check(&id),
