@@ -99,7 +99,7 @@ impl PublicKey {
     }
 
     /// Whether this is an RSA key not bound to RSASSA-PSS.
-    pub(super) fn is_rsa(&self) -> bool {
+    pub fn is_rsa(&self) -> bool {
         self.kind == Kind::Rsa
     }
 

@@ -155,6 +155,8 @@ pub(crate) struct SignedProof<'a> {
     pub(crate) prover: Role,
     /// The identity that is claimed.
     pub(crate) identity: &'a Identification,
+    /// The reserved octets of its payload.
+    pub(crate) reserved: [u8; 3],
     /// The peer's CERT payloads, its own first.
     pub(crate) certificates: &'a [Certificate],
     /// Whom we trust.
@@ -168,8 +170,8 @@ pub(crate) struct SignedProof<'a> {
 }
 
 impl Proofs<'_> {
-    /// InitiatorSignedOctets or ResponderSignedOctets (RFC 7296 §2.15, RFC 9242 §3.3).
-    fn octets(&self, prover: Role, identity: &Identification) -> Zeroizing<Vec<u8>> {
+    /// InitiatorSignedOctets or ResponderSignedOctets (RFC 7296 §2.15, RFC 9242 §3.3). `identity` is IDi' or IDr'.
+    fn octets(&self, prover: Role, identity: &[u8]) -> Zeroizing<Vec<u8>> {
         let opening = self.schedule.opening();
         let (message, nonce) = match prover {
             Role::Initiator => (&self.transcript.request, &opening.responder_nonce),
@@ -180,13 +182,13 @@ impl Proofs<'_> {
         let mac = self
             .schedule
             .prf()
-            .compute(self.schedule.proof_key(prover), &[&identity.body()]);
+            .compute(self.schedule.proof_key(prover), &[identity]);
         octets.extend_from_slice(mac.as_bytes());
         octets.extend_from_slice(&self.schedule.intermediate_authentication(self.message_id));
         octets
     }
 
-    fn mic(&self, prover: Role, identity: &Identification, key: &Secret) -> Secret {
+    pub(crate) fn mic(&self, prover: Role, identity: &[u8], key: &Secret) -> Secret {
         let prf = self.schedule.prf();
         let padded = prf.compute(key.as_bytes(), &[KEY_PAD]);
         prf.compute(padded.as_bytes(), &[&self.octets(prover, identity)])
@@ -199,18 +201,21 @@ impl Proofs<'_> {
         identity: &Identification,
         key: &Secret,
     ) -> Authentication {
-        Authentication::SharedKey(self.mic(prover, identity, key).as_bytes().to_vec())
+        Authentication::SharedKey(self.mic(prover, &identity.body(), key).as_bytes().to_vec())
     }
 
     /// Checks the peer's proof with a pre-shared key, in constant time.
     pub(crate) fn verify_shared_key(
         &self,
         prover: Role,
-        identity: &Identification,
+        (identity, reserved): (&Identification, [u8; 3]),
         key: &Secret,
         mic: &[u8],
     ) -> Result<(), AuthenticationError> {
-        if self.mic(prover, identity, key).matches(mic) {
+        if self
+            .mic(prover, &identity.body_with(reserved), key)
+            .matches(mic)
+        {
             Ok(())
         } else {
             Err(AuthenticationError::SharedKey)
@@ -229,7 +234,7 @@ impl Proofs<'_> {
         if !hashes.contains(&algorithm.hash()) {
             return Err(AuthenticationError::Own);
         }
-        let octets = self.octets(prover, identity);
+        let octets = self.octets(prover, &identity.body());
         let signature = credentials
             .signer
             .sign(&octets)
@@ -267,7 +272,7 @@ impl Proofs<'_> {
         certificate
             .covers(proof.identity)
             .map_err(AuthenticationError::Certificate)?;
-        let octets = self.octets(proof.prover, proof.identity);
+        let octets = self.octets(proof.prover, &proof.identity.body_with(proof.reserved));
         certificate
             .public_key()
             .verify(proof.algorithm_identifier, &octets, proof.signature)

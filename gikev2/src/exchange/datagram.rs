@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 
+use crate::Transmit;
+
 /// UDP port of IKE and UDP-encapsulated ESP after NAT detection.
 pub const NAT_TRAVERSAL_PORT: u16 = 4500;
 
@@ -34,6 +36,45 @@ pub fn without_marker(local: SocketAddr, remote: SocketAddr, datagram: &[u8]) ->
     }
     // A NAT may have chosen 4500 as the source port of a peer that speaks to our other port without marker.
     Some(stripped.unwrap_or(datagram))
+}
+
+/// The way by which a request came, and its answer goes back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Arrival {
+    /// Our address and port.
+    pub local: SocketAddr,
+    /// The peer's address and port.
+    pub remote: SocketAddr,
+    /// Whether the request had the marker. The ports do not tell: a NAT may choose 4500 as the source port of any peer.
+    marked: bool,
+}
+
+impl Arrival {
+    /// How a datagram came, and the IKE message in it; `None` as for [`without_marker`].
+    pub fn of(local: SocketAddr, remote: SocketAddr, datagram: &[u8]) -> Option<(Self, &[u8])> {
+        let message = without_marker(local, remote, datagram)?;
+        let arrival = Self {
+            local,
+            remote,
+            marked: message.len() != datagram.len(),
+        };
+        Some((arrival, message))
+    }
+
+    /// The datagram that takes `message` back, in the form in which the request came.
+    pub fn answer(self, message: Vec<u8>) -> Transmit {
+        let Self { local, remote, .. } = self;
+        let payload = if self.marked {
+            with_marker(local, remote, message)
+        } else {
+            message
+        };
+        Transmit {
+            local,
+            remote,
+            payload,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -98,7 +98,7 @@ fn proofs_with_a_pre_shared_key_are_the_reference_values() {
     assert_eq!(proof, Authentication::SharedKey(octets(AUTH_RESPONDER)));
 
     let verify = |prover, identity, mic: &str| {
-        proofs.verify_shared_key(prover, identity, &key, &octets(mic))
+        proofs.verify_shared_key(prover, (identity, [0; 3]), &key, &octets(mic))
     };
     assert_eq!(verify(Role::Initiator, &member, AUTH_INITIATOR), Ok(()));
     assert_eq!(verify(Role::Responder, &server, AUTH_RESPONDER), Ok(()));

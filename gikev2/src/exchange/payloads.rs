@@ -17,6 +17,8 @@ pub(crate) struct Payloads {
     pub(crate) nonce: Option<Nonce>,
     pub(crate) initiator: Option<Identification>,
     pub(crate) responder: Option<Identification>,
+    /// The reserved octets of the sender's own identification.
+    pub(crate) reserved: [u8; 3],
     pub(crate) group: Option<Identification>,
     pub(crate) authentication: Option<Authentication>,
     pub(crate) policy: Option<GroupSecurityAssociation>,

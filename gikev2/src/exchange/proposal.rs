@@ -194,6 +194,19 @@ fn choose_from(
         .collect();
     rest.sort();
     rest.dedup();
+    // The initiator may offer it in any of the seven places, and leave gaps (RFC 9370 §2.2.1). A place that cannot be left
+    // empty comes first.
+    let additional = match choice.additional_method() {
+        None => None,
+        Some(method) => {
+            let places = rest.iter().copied();
+            let places = places.filter(|place| place.additional_key_exchange().is_some());
+            let place = places
+                .filter(|place| pick(*place, method.0).is_some())
+                .min_by_key(|place| pick(*place, 0).is_some())?;
+            Some((place, method.0))
+        }
+    };
     for transform_type in rest {
         match transform_type {
             TransformType::ENCRYPTION
@@ -202,20 +215,16 @@ fn choose_from(
             TransformType::KEY_WRAP if key_wrap => {
                 chosen.push(pick(transform_type, KeyWrapId::KW_5649_256.0)?.clone());
             }
-            TransformType::ADDITIONAL_KEY_EXCHANGE_1 => {
-                let id = choice.additional_method().map_or(0, |method| method.0);
-                chosen.push(pick(transform_type, id)?.clone());
-            }
             // Only "none" will do: integrity comes with the cipher, and there is one additional key exchange.
             TransformType::INTEGRITY => chosen.push(pick(transform_type, 0)?.clone()),
             other if other.additional_key_exchange().is_some() => {
-                chosen.push(pick(other, 0)?.clone())
+                let here = additional.filter(|(place, _)| *place == other);
+                chosen.push(pick(other, here.map_or(0, |(_, id)| id))?.clone());
             }
             _ => return None,
         }
     }
-    let complete = has(TransformType::KEY_WRAP) == key_wrap
-        && (choice.additional_method().is_none() || has(TransformType::ADDITIONAL_KEY_EXCHANGE_1));
+    let complete = has(TransformType::KEY_WRAP) == key_wrap;
     let suite = Suite {
         encryption,
         key_bits,

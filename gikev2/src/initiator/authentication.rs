@@ -187,7 +187,7 @@ impl Initiator {
         };
         match (&self.config.credentials, authentication) {
             (Credentials::PreSharedKey(key), Authentication::SharedKey(mic)) => {
-                proofs.verify_shared_key(Role::Responder, identity, key, mic)?;
+                proofs.verify_shared_key(Role::Responder, (identity, answer.reserved), key, mic)?;
             }
             (
                 Credentials::Certificate(credentials),
@@ -199,6 +199,7 @@ impl Initiator {
                 proofs.verify_certificate(&SignedProof {
                     prover: Role::Responder,
                     identity,
+                    reserved: answer.reserved,
                     certificates: &answer.certificates,
                     anchors: &credentials.trust_anchors,
                     unix_time: turn.unix_time,

@@ -173,7 +173,10 @@ impl Initiator {
         };
         self.outstanding = None;
         let answer = match chain.parse_from(private).and_then(Payloads::sort) {
-            Ok(answer) => answer,
+            Ok(answer) => Payloads {
+                reserved: chain.reserved_of(crate::wire::PayloadType::IDENTIFICATION_RESPONDER),
+                ..answer
+            },
             Err(error) => return self.fail(InitiatorError::Malformed(error)),
         };
         match std::mem::replace(&mut self.state, State::Closed) {

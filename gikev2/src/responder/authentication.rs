@@ -105,7 +105,12 @@ impl Responder {
                         ))?;
                 let known = keys.key(identity);
                 let key = known.unwrap_or(&self.decoy);
-                let matches = proofs.verify_shared_key(Role::Initiator, identity, key, mic);
+                let matches = proofs.verify_shared_key(
+                    Role::Initiator,
+                    (identity, request.reserved),
+                    key,
+                    mic,
+                );
                 match (known, matches) {
                     (None, _) => return Err(AuthenticationError::UnknownIdentity),
                     (Some(_), Err(error)) => return Err(error),
@@ -132,6 +137,7 @@ impl Responder {
                 let certificate = proofs.verify_certificate(&proofs::SignedProof {
                     prover: Role::Initiator,
                     identity,
+                    reserved: request.reserved,
                     certificates: &request.certificates,
                     anchors: &credentials.trust_anchors,
                     unix_time: turn.unix_time,

@@ -303,6 +303,26 @@ fn bad_syntax_inside_is_told_and_ends_the_ike_sa() {
 }
 
 #[test]
+fn a_proof_covers_the_reserved_octets_of_the_identity_as_they_were_sent() {
+    for (proven, accepted) in [([1, 2, 3], true), ([0; 3], false)] {
+        let mut hostile = Hostile::new();
+        let mut payloads = hostile.gsa_auth(1);
+        let proofs = Proofs {
+            schedule: &hostile.schedule,
+            transcript: &hostile.transcript,
+            message_id: 1,
+        };
+        let identity = Identification::fqdn("m-1.member.getvpn").body_with(proven);
+        let mic = proofs.mic(Role::Initiator, &identity, &Secret::new(vec![7; 32]));
+        payloads[1] = Payload::Authentication(Authentication::SharedKey(mic.as_bytes().to_vec()));
+        let mut sent = chain(&payloads);
+        sent.octets[5..8].copy_from_slice(&[1, 2, 3]);
+        hostile.say(ExchangeType::GSA_AUTH, 1, &sent);
+        assert_eq!(hostile.asked(), accepted, "{proven:?}");
+    }
+}
+
+#[test]
 fn no_proof_null_proof_and_foreign_proof_are_all_the_same_failure() {
     let sample = Hostile::new().gsa_auth(1);
     let null = Authentication::Other {
@@ -313,6 +333,11 @@ fn no_proof_null_proof_and_foreign_proof_are_all_the_same_failure() {
         method: AuthenticationMethod::RSA_DIGITAL_SIGNATURE,
         data: vec![0; 256],
     };
+    // ECDSA as RFC 4754 has it.
+    let [p256, p384, p521] = [9, 10, 11].map(|method| Authentication::Other {
+        method: AuthenticationMethod(method),
+        data: vec![0; 64],
+    });
     let unsigned = Authentication::Signature {
         algorithm_identifier: vec![0x30, 0],
         signature: Vec::new(),
@@ -324,6 +349,9 @@ fn no_proof_null_proof_and_foreign_proof_are_all_the_same_failure() {
         None,
         Some(null),
         Some(rsa),
+        Some(p256),
+        Some(p384),
+        Some(p521),
         Some(unsigned),
         Some(wrong),
         Some(empty),

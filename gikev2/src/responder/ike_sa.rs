@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use crate::crypto::certificate::PeerCertificate;
 use crate::crypto::digest::sha256;
 use crate::exchange::authentication::Transcript;
+use crate::exchange::datagram::Arrival;
 use crate::exchange::key_schedule::KeySchedule;
 use crate::exchange::message_id::{ReceiveWindow, SendCounter};
 use crate::exchange::protect::{self, SMALLEST_FRAGMENT_SIZE};
@@ -136,8 +137,7 @@ pub(super) struct IkeSa {
     pub(super) responder_spi: IkeSpi,
     /// Source of the IKE_SA_INIT request, under which it is counted while half-open.
     pub(super) source: SocketAddr,
-    pub(super) local: SocketAddr,
-    pub(super) remote: SocketAddr,
+    pub(super) arrival: Arrival,
     pub(super) peer: Peer,
     pub(super) schedule: KeySchedule,
     /// The IKE_SA_INIT messages, until authentication has used them.
@@ -168,8 +168,7 @@ pub(super) struct Beginning {
     pub(super) serial: u64,
     pub(super) initiator_spi: IkeSpi,
     pub(super) responder_spi: IkeSpi,
-    pub(super) local: SocketAddr,
-    pub(super) remote: SocketAddr,
+    pub(super) arrival: Arrival,
     pub(super) peer: Peer,
     pub(super) schedule: KeySchedule,
     pub(super) transcript: Transcript,
@@ -185,8 +184,7 @@ impl IkeSa {
             serial,
             initiator_spi,
             responder_spi,
-            local,
-            remote,
+            arrival,
             peer,
             schedule,
             transcript,
@@ -203,9 +201,8 @@ impl IkeSa {
             serial,
             initiator_spi,
             responder_spi,
-            source: remote,
-            local,
-            remote,
+            source: arrival.remote,
+            arrival,
             peer,
             schedule,
             transcript,
@@ -270,7 +267,7 @@ impl IkeSa {
         let message_id = message.header.message_id;
         let known = self.last_request == Some((message_id, sha256(&[datagram])));
         let credible = protect::asks_for_answer(message)
-            && remote.ip() == self.remote.ip()
+            && remote.ip() == self.arrival.remote.ip()
             && (known || self.schedule.verifies(message));
         if !credible {
             return Vec::new();
@@ -286,7 +283,7 @@ impl IkeSa {
 
     /// Whether the peer may speak from this address: its own, or any when there is a NAT between us.
     fn is_plausible_source(&self, remote: SocketAddr) -> bool {
-        remote.ip() == self.remote.ip() || self.peer.nat
+        remote.ip() == self.arrival.remote.ip() || self.peer.nat
     }
 
     /// What repeats the IKE_SA_INIT answer, when `datagram` repeats that request and nothing came after it. It is nothing when
@@ -365,10 +362,9 @@ impl IkeSa {
 
     /// Takes over the addresses of an authenticated, new request: always a changed port of the same address (the
     /// move to 4500), another address only behind a NAT (RFC 7296 §2.23).
-    pub(super) fn follow(&mut self, local: SocketAddr, remote: SocketAddr) {
-        if self.is_plausible_source(remote) {
-            self.local = local;
-            self.remote = remote;
+    pub(super) fn follow(&mut self, arrival: Arrival) {
+        if self.is_plausible_source(arrival.remote) {
+            self.arrival = arrival;
         }
     }
 

@@ -15,7 +15,7 @@ use crate::wire::{
 
 use super::ike_sa::{Asked, IkeSa, State};
 use super::protected::REQUEST_TIME;
-use super::{Arrival, Fate, IkeSaHandle, Responder, Turn};
+use super::{Fate, IkeSaHandle, Responder, Turn};
 
 /// What one member is told over its IKE SA.
 pub enum InbandRekey {
@@ -87,10 +87,7 @@ impl Responder {
         let (message_id, datagrams) = sa
             .request(exchange, &payloads)
             .ok_or(InbandError::Encoding)?;
-        let arrival = Arrival {
-            local: sa.local,
-            remote: sa.remote,
-        };
+        let arrival = sa.arrival;
         self.transmit(arrival, datagrams.clone());
         let outstanding = Outstanding::new(
             datagrams,

@@ -39,7 +39,7 @@ pub use event::{
 pub use inband::{InbandError, InbandRekey};
 
 use crate::exchange::cookie::CookieJar;
-use crate::exchange::datagram::{with_marker, without_marker};
+use crate::exchange::datagram::Arrival;
 use crate::wire::header::{HEADER_LENGTH, VERSION};
 use crate::wire::{ExchangeType, Header, IkeSpi, Notify, NotifyType};
 use crate::{Entropy, Secret, Transmit};
@@ -83,13 +83,6 @@ struct Turn<'a> {
     now: Instant,
     unix_time: u64,
     entropy: &'a mut dyn Entropy,
-}
-
-/// The addresses a datagram came with, and its answer goes back to.
-#[derive(Clone, Copy)]
-struct Arrival {
-    local: SocketAddr,
-    remote: SocketAddr,
 }
 
 /// Whether an IKE SA lives on.
@@ -152,10 +145,9 @@ impl Responder {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) {
-        let Some(message) = without_marker(local, remote, datagram) else {
+        let Some((arrival, message)) = Arrival::of(local, remote, datagram) else {
             return;
         };
-        let arrival = Arrival { local, remote };
         let mut turn = Turn {
             now,
             unix_time,
@@ -263,15 +255,8 @@ impl Responder {
     }
 
     fn transmit(&mut self, arrival: Arrival, messages: Vec<Vec<u8>>) {
-        let Arrival { local, remote } = arrival;
-        for message in messages {
-            let payload = with_marker(local, remote, message);
-            self.transmits.push_back(Transmit {
-                local,
-                remote,
-                payload,
-            });
-        }
+        let answers = messages.into_iter().map(|message| arrival.answer(message));
+        self.transmits.extend(answers);
     }
 
     /// Puts an IKE SA back after a step, or forgets it.

@@ -212,8 +212,7 @@ impl Responder {
             serial,
             initiator_spi: header.initiator_spi,
             responder_spi,
-            local: arrival.local,
-            remote: arrival.remote,
+            arrival,
             peer,
             schedule,
             transcript: Transcript {

@@ -70,7 +70,7 @@ impl Responder {
         };
         sa.remember_request(&message, datagram);
         sa.window.advance();
-        sa.follow(arrival.local, arrival.remote);
+        sa.follow(arrival);
         self.handle_request(turn, sa, arrival, &header, flags, &chain)
     }
 
@@ -100,7 +100,10 @@ impl Responder {
         chain: &Chain,
     ) -> Fate {
         let request = match chain.parse().and_then(Payloads::sort) {
-            Ok(request) => request,
+            Ok(request) => Payloads {
+                reserved: chain.reserved_of(crate::wire::PayloadType::IDENTIFICATION_INITIATOR),
+                ..request
+            },
             Err(error) => return self.handle_malformed(turn, sa, arrival, header, error),
         };
         match header.exchange {
@@ -193,7 +196,7 @@ impl Responder {
     pub(super) fn reject(&mut self, sa: &IkeSa, reason: RejectReason) {
         let identity = sa.identity.clone();
         self.events.push_back(Event::Rejected {
-            remote: sa.remote,
+            remote: sa.arrival.remote,
             identity,
             reason,
         });
@@ -230,13 +233,7 @@ impl Responder {
         let Some((message_id, datagrams)) = sa.request(exchange, &delete) else {
             return Fate::Remove;
         };
-        self.transmit(
-            Arrival {
-                local: sa.local,
-                remote: sa.remote,
-            },
-            datagrams.clone(),
-        );
+        self.transmit(sa.arrival, datagrams.clone());
         let outstanding = Outstanding::new(
             datagrams,
             &self.config.retransmission,
@@ -300,13 +297,7 @@ impl Responder {
                 Due::GiveUp => return Fate::Remove,
                 Due::Repeat => {
                     let datagrams = outstanding.datagrams();
-                    self.transmit(
-                        Arrival {
-                            local: sa.local,
-                            remote: sa.remote,
-                        },
-                        datagrams,
-                    );
+                    self.transmit(sa.arrival, datagrams);
                 }
             }
         }

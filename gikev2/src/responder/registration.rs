@@ -61,10 +61,7 @@ impl Responder {
                     &data,
                 )));
             }
-            let arrival = Arrival {
-                local: sa.local,
-                remote: sa.remote,
-            };
+            let arrival = sa.arrival;
             self.try_answer(&mut sa, arrival, exchange, message_id, &payloads)
                 .map_err(|_| AnswerError::Encoding)
         });
@@ -133,10 +130,7 @@ impl Responder {
         let mut payloads = deciding.proof;
         payloads.push(notification(refusal.notify_type()));
         sa.idle_until(turn.now + self.config.limits.idle_grace);
-        let arrival = Arrival {
-            local: sa.local,
-            remote: sa.remote,
-        };
+        let arrival = sa.arrival;
         self.reject(sa, RejectReason::Registration(refusal));
         match self.try_answer(
             sa,
@@ -246,8 +240,8 @@ impl Responder {
                     .map(|capabilities| capabilities.proposals),
                 sender_ids,
                 proposal,
-                local: sa.local,
-                remote: sa.remote,
+                local: sa.arrival.local,
+                remote: sa.arrival.remote,
                 behind_nat: sa.peer.behind_nat,
                 fragmentation: sa.peer.fragmentation,
                 private_extensions: sa.peer.ours,

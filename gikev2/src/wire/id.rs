@@ -73,9 +73,14 @@ impl Identification {
     /// The payload without its generic header: type, three zero octets, data. This is IDi' and IDr' of
     /// RFC 7296 §2.15.
     pub fn body(&self) -> Vec<u8> {
+        self.body_with([0; 3])
+    }
+
+    /// The same as a peer sent it that has other reserved octets.
+    pub(crate) fn body_with(&self, reserved: [u8; 3]) -> Vec<u8> {
         let mut writer = Writer::new();
         writer.u8(self.id_type.0);
-        writer.bytes(&[0; 3]);
+        writer.bytes(&reserved);
         writer.bytes(&self.data);
         writer.finish()
     }

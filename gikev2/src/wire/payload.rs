@@ -124,6 +124,22 @@ impl Chain {
         Ok(payloads)
     }
 
+    /// The three reserved octets of the identification payload of this type, as they were sent. They mean nothing, but a proof
+    /// covers them (RFC 7296 §2.15).
+    pub(crate) fn reserved_of(&self, identification: PayloadType) -> [u8; 3] {
+        let mut found = [0; 3];
+        // What cannot be walked has been refused when it was parsed.
+        let _ = walk(self.first, Reader::new(&self.octets), |mut step| {
+            if step.payload_type == identification
+                && let [_, a, b, c, ..] = step.body.take_rest()
+            {
+                found = [*a, *b, *c];
+            }
+            Ok(())
+        });
+        found
+    }
+
     /// Where the signature value of the chain's AUTH payload is (RFC 9838 §2.4.1.1 zeroes it while signing
     /// and verifying); `None` when there is no AUTH payload with method 14.
     ///

@@ -98,6 +98,12 @@ impl TrustAnchors {
         self.key_hashes.clone()
     }
 
+    /// The authorities' subjects, each as DER Name: what certificate requests of IKEv1 name (RFC 2408 §3.10).
+    pub fn subjects(&self) -> Vec<Vec<u8>> {
+        let anchors = self.anchors.iter();
+        anchors.filter_map(|der| subject_der(der).ok()).collect()
+    }
+
     /// Follows `chain` (the peer's own certificate first, others in any order) to a trust anchor and checks every
     /// link: signature, validity at `unix_time` (seconds), purpose, path length, names, revocation, key sizes.
     ///

@@ -32,6 +32,33 @@ fn the_hybrid_key_exchange_is_chosen_when_both_ends_have_it() {
 }
 
 #[test]
+fn the_additional_key_exchange_is_taken_in_whichever_place_it_is_offered() {
+    const ML_KEM: u16 = KeyExchangeMethod::ML_KEM_768.0;
+    let place = |number: u8| TransformType(TransformType::ADDITIONAL_KEY_EXCHANGE_1.0 + number - 1);
+    let answered = |places: &[(u8, u16)]| {
+        let mut offered = offer(&of(KeyExchangeChoice::X25519), false);
+        let more = places
+            .iter()
+            .map(|(at, id)| Transform::new(place(*at), *id));
+        offered[0].transforms.extend(more);
+        let (suite, answer) = choose(&offered, accepting(&ALL))?;
+        assert_eq!(suite.additional, Some(KeyExchangeMethod::ML_KEM_768));
+        let of_place = |at| answer.of_type(place(at)).map(move |it| (at, it.id));
+        Some((1..=7).flat_map(of_place).collect::<Vec<_>>())
+    };
+    assert_eq!(answered(&[(2, ML_KEM)]), Some(vec![(2, ML_KEM)]));
+    assert_eq!(
+        answered(&[(1, 0), (7, ML_KEM), (7, 0)]),
+        Some(vec![(1, 0), (7, ML_KEM)])
+    );
+    assert_eq!(
+        answered(&[(1, ML_KEM), (1, 0), (3, ML_KEM)]),
+        Some(vec![(1, 0), (3, ML_KEM)])
+    );
+    assert_eq!(answered(&[(1, ML_KEM), (2, ML_KEM)]), None, "there is one");
+}
+
+#[test]
 fn each_proposal_is_itself_at_both_ends_and_no_other() {
     for proposal in IkeProposal::all() {
         let offered = offer(&[proposal], false);

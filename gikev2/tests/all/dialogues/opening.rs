@@ -79,6 +79,23 @@ fn behind_a_nat_everything_after_the_first_exchange_moves_to_port_4500() {
 }
 
 #[test]
+fn a_peer_whose_source_port_happens_to_be_4500_is_answered_as_it_asked() {
+    let source = SocketAddr::from(([198, 51, 100, 77], 4500));
+    for marker in [&[][..], &[0; 4]] {
+        let mut pair = Pair::new(member_config(), server_config());
+        let request = opening_request(9);
+        pair.inject_to_server(source, &[marker, &request].concat());
+        let answer = pair.server.poll_transmit().expect("an answer");
+        assert_eq!(answer.remote, source);
+        assert!(
+            answer
+                .payload
+                .starts_with(&[marker, &request[..8]].concat())
+        );
+    }
+}
+
+#[test]
 fn without_a_nat_the_port_stays() {
     let mut pair = Pair::new(member_config(), server_config());
     pair.registered();
