@@ -1,6 +1,6 @@
 //! GDOI (RFC 6407) protocol library: no I/O, no clock, no entropy of its own.
 //!
-//! Routers get their group keys by it: phase 1 of IKEv1 with a pre-shared key, then GROUPKEY-PULL, by which a member registers,
+//! Routers get their group keys by it: phase 1 of IKEv1 with a pre-shared key or certificates, then GROUPKEY-PULL, by which a member registers,
 //! then GROUPKEY-PUSH, which brings new keys. Both ends are here, built like those of `gikev2`: datagrams become events and
 //! events become datagrams, and whoever owns the sockets, the clock and the random source passes time and random octets in.
 //!

@@ -1,5 +1,5 @@
-//! Phase 1 of GDOI against a stock strongSwan, each way: main mode with a pre-shared key, dead-peer detection, deletion. It does
-//! not speak GDOI, so it refuses the registration that follows.
+//! Phase 1 of GDOI against a stock strongSwan, each way: main mode with a pre-shared key and with certificates, NAT traversal,
+//! dead-peer detection, deletion. It does not speak GDOI, so it refuses the registration that follows.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::ControlFlow;
@@ -7,20 +7,25 @@ use std::time::Instant;
 
 use e2e::strongswan::Charon;
 use gdoi::initiator::{self, Initiator};
+use gdoi::phase1::Credentials;
 use gdoi::responder::{self, PreSharedKeys, Responder};
 use gdoi::wire::NotifyType;
 use gikev2::Secret;
 use gikev2::wire::Identification;
 
 use crate::interop_strongswan::wait_for_log;
-use crate::support::endpoint::run_until;
+use crate::support::endpoint::{run_until, unix_time};
 use crate::support::ike::SystemEntropy;
-use crate::support::namespaces::{self, Cable, OURS, THEIRS};
+use crate::support::namespaces::{self, Cable, INSIDE, OURS, THEIRS};
+use crate::support::pki::{Authority, Kind};
 use crate::support::tools;
 
 /// What charon says of GDOI's payloads (RFC 2408 §3.14.1).
 const INVALID_PAYLOAD_TYPE: NotifyType = NotifyType(1);
 const KEY: &str = "correct horse battery staple 0001";
+/// The names in certificates.
+const OUR_NAME: &str = "ours.getvpn";
+const CHARON: &str = "charon.strongswan.getvpn";
 
 struct OneKey(Secret);
 
@@ -34,26 +39,51 @@ fn key() -> Secret {
     Secret::from_slice(KEY.as_bytes())
 }
 
-/// Charon at the other end of a cable; `None` where it is not installed.
-fn charon() -> Option<(Cable, Charon)> {
-    let installed = || tools::installed(&["ip", "swanctl", "/usr/sbin/charon-systemd"]);
-    if !namespaces::available() || !installed() {
-        return None;
-    }
-    let cable = Cable::lay();
-    let configuration = format!(
-        "connections {{
+/// Charon at the other end of a cable.
+struct Peer {
+    charon: Charon,
+    cable: Cable,
+    /// Ours, when both ends have one.
+    certificate: Option<Credentials>,
+    /// The end that is behind a NAT.
+    translated: Option<IpAddr>,
+}
+
+impl Peer {
+    /// `None` where it is not installed.
+    fn start(certificates: bool, translated: Option<IpAddr>) -> Option<Self> {
+        let installed = || tools::installed(&["ip", "nft", "swanctl", "/usr/sbin/charon-systemd"]);
+        if !namespaces::available() || !installed() {
+            return None;
+        }
+        let cable = Cable::lay();
+        translated.inspect(|end| cable.translate(*end));
+        let own = if translated == Some(THEIRS) {
+            INSIDE
+        } else {
+            THEIRS
+        };
+        let (local, remote) = if certificates {
+            (
+                format!("auth = pubkey\n id = {CHARON}\n certs = charon.pem"),
+                format!("auth = pubkey\n id = {OUR_NAME}\n cacerts = ca.pem"),
+            )
+        } else {
+            ("auth = psk".to_owned(), "auth = psk".to_owned())
+        };
+        let configuration = format!(
+            "connections {{
   getvpn {{
     version = 1
-    local_addrs = {THEIRS}
+    local_addrs = {own}
     remote_addrs = {OURS}
     proposals = aes256-sha256-modp2048
     dpd_delay = 1s
     local {{
-      auth = psk
+      {local}
     }}
     remote {{
-      auth = psk
+      {remote}
     }}
   }}
 }}
@@ -63,65 +93,136 @@ secrets {{
   }}
 }}
 "
-    );
-    let charon = Charon::start(cable.theirs(), &configuration, &[]).expect("charon starts");
-    Some((cable, charon))
-}
+        );
+        let authority = Authority::new();
+        let issued = authority.issue(CHARON, Kind::Rsa);
+        let (certificate, key, trusted) = (issued.pem(), issued.key_pem(), authority.pem());
+        let files = [
+            ("x509/charon.pem", certificate.as_bytes()),
+            ("private/charon.pem", key.as_bytes()),
+            ("x509ca/ca.pem", trusted.as_bytes()),
+        ];
+        Some(Self {
+            charon: Charon::start(cable.theirs(), &configuration, &files).expect("charon starts"),
+            cable,
+            certificate: certificates.then(|| authority.credentials_for_gdoi(OUR_NAME)),
+            translated,
+        })
+    }
 
-/// Both ends proved themselves in charon's eyes, and ours said later that it was there.
-fn assert_was_content(charon: &Charon) {
-    let established = format!("established between {THEIRS}[{THEIRS}]...{OURS}[{OURS}]");
-    wait_for_log(charon, &established);
-    wait_for_log(charon, "N(DPD_ACK)");
+    /// Both ends proved themselves in charon's eyes, it found the NAT where it is, and ours said later that it was there.
+    fn assert_was_content(&self) {
+        let ours = match (&self.certificate, self.translated) {
+            (Some(_), _) => OUR_NAME.to_owned(),
+            (None, Some(OURS)) => INSIDE.to_string(),
+            (None, _) => OURS.to_string(),
+        };
+        wait_for_log(&self.charon, "established between");
+        wait_for_log(&self.charon, "N(DPD_ACK)");
+        let log = self.charon.log();
+        assert!(log.contains(&format!("...{OURS}[{ours}]")), "{log}");
+        assert!(log.contains("received NAT-T (RFC 3947) vendor ID"), "{log}");
+        for (end, words) in [
+            (THEIRS, "local host is behind NAT"),
+            (OURS, "remote host is behind NAT"),
+        ] {
+            assert_eq!(log.contains(words), self.translated == Some(end), "{log}");
+        }
+    }
+
+    /// Who charon is to our key server.
+    fn authenticates_to_our_key_server(&self) -> Identification {
+        let mut config = responder::Config::new(Box::new(OneKey(key())));
+        config.certificate = self.certificate.clone();
+        let mut server = Responder::new(config);
+        server.set_unix_time(unix_time());
+        let sockets = [500, 4500].map(|port| self.cable.socket(port));
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                let initiate = ["--initiate", "--ike", "getvpn", "--timeout", "60"];
+                self.charon.swanctl(&initiate).expect("charon is content");
+                self.assert_was_content();
+                let terminate = ["--terminate", "--ike", "getvpn", "--timeout", "60"];
+                self.charon.swanctl(&terminate).expect("charon is content");
+            });
+            run_until(&mut server, &sockets, |event| match event {
+                responder::Event::Closed { identity, .. } => ControlFlow::Break(identity),
+                other => ControlFlow::Continue(other),
+            })
+        })
+    }
+
+    fn authenticates_our_member(&self) {
+        let mut config = initiator::Config::new(key(), Identification::group(1));
+        config.retransmission.repetitions = 4;
+        config.nat_traversal_port = Some(4500);
+        config.certificate = self.certificate.clone();
+        config.unix_time = unix_time();
+        config.key_server_identities = vec![Identification::fqdn(CHARON)];
+        let behind_nat = self.translated == Some(OURS);
+        let own = if behind_nat { INSIDE } else { OURS };
+        let [local, remote] = [own, THEIRS].map(|address| SocketAddr::new(address, 500));
+        let mut member = Initiator::new(config, local, remote, Instant::now(), &mut SystemEntropy);
+        let sockets = [500, 4500].map(|port| self.cable.socket_at(own, port));
+        let refusal = run_until(&mut member, &sockets, |event| match event {
+            initiator::Event::Refused(refusal) => ControlFlow::Break(refusal),
+            other => ControlFlow::Continue(other),
+        });
+        assert_eq!(refusal, INVALID_PAYLOAD_TYPE);
+        assert_eq!(member.is_behind_nat(), behind_nat);
+        assert_eq!(member.addresses().1.port() == 4500, behind_nat);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                self.assert_was_content();
+                let ended = self.charon.swanctl(&["--terminate", "--ike", "getvpn"]);
+                ended.expect("it says so");
+            });
+            run_until(&mut member, &sockets, |event| match event {
+                initiator::Event::Deleted => ControlFlow::Break(()),
+                other => ControlFlow::Continue(other),
+            });
+        });
+    }
 }
 
 #[test]
 fn charon_authenticates_to_our_key_server_in_main_mode() {
-    let Some((cable, charon)) = charon() else {
-        return;
-    };
-    let config = responder::Config::new(Box::new(OneKey(key())));
-    let mut server = Responder::new(config);
-    let identity = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            let initiate = ["--initiate", "--ike", "getvpn", "--timeout", "60"];
-            charon.swanctl(&initiate).expect("charon is content");
-            assert_was_content(&charon);
-            let terminate = ["--terminate", "--ike", "getvpn", "--timeout", "60"];
-            charon.swanctl(&terminate).expect("charon is content");
-        });
-        run_until(&mut server, &[cable.socket(500)], |event| match event {
-            responder::Event::Closed { identity, .. } => ControlFlow::Break(identity),
-            other => ControlFlow::Continue(other),
-        })
-    });
-    assert_eq!(identity, Identification::address(THEIRS));
+    for translated in [None, Some(THEIRS)] {
+        let Some(peer) = Peer::start(false, translated) else {
+            return;
+        };
+        let identity = peer.authenticates_to_our_key_server();
+        assert_eq!(identity, Identification::address(THEIRS));
+    }
+}
+
+#[test]
+fn charon_authenticates_to_our_key_server_by_certificate() {
+    for translated in [None, Some(THEIRS)] {
+        let Some(peer) = Peer::start(true, translated) else {
+            return;
+        };
+        let identity = peer.authenticates_to_our_key_server();
+        assert_eq!(identity, Identification::fqdn(CHARON));
+    }
 }
 
 #[test]
 fn our_member_authenticates_to_charon_in_main_mode() {
-    let Some((cable, charon)) = charon() else {
-        return;
-    };
-    let mut config = initiator::Config::new(key(), Identification::group(1));
-    config.retransmission.repetitions = 4;
-    let [local, remote] = [OURS, THEIRS].map(|address| SocketAddr::new(address, 500));
-    let mut member = Initiator::new(config, local, remote, Instant::now(), &mut SystemEntropy);
-    let sockets = [cable.socket(500)];
-    let refusal = run_until(&mut member, &sockets, |event| match event {
-        initiator::Event::Refused(refusal) => ControlFlow::Break(refusal),
-        other => ControlFlow::Continue(other),
-    });
-    assert_eq!(refusal, INVALID_PAYLOAD_TYPE);
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            assert_was_content(&charon);
-            let ended = charon.swanctl(&["--terminate", "--ike", "getvpn"]);
-            ended.expect("it says so");
-        });
-        run_until(&mut member, &sockets, |event| match event {
-            initiator::Event::Deleted => ControlFlow::Break(()),
-            other => ControlFlow::Continue(other),
-        });
-    });
+    for translated in [None, Some(OURS)] {
+        let Some(peer) = Peer::start(false, translated) else {
+            return;
+        };
+        peer.authenticates_our_member();
+    }
+}
+
+#[test]
+fn our_member_authenticates_to_charon_by_certificate() {
+    for translated in [None, Some(OURS)] {
+        let Some(peer) = Peer::start(true, translated) else {
+            return;
+        };
+        peer.authenticates_our_member();
+    }
 }

@@ -1,4 +1,4 @@
-//! Signatures of PUSH messages: RSA with PKCS #1 v1.5 (RFC 8017 §8.2).
+//! Signatures of PUSH messages and of phase 1: RSA with PKCS #1 v1.5 (RFC 8017 §8.2).
 //!
 //! RFC 6407 means the hash to stand in a DigestInfo, as everywhere. Some implementations sign the bare hash. Which form is sent
 //! is a setting; either is accepted.
@@ -76,7 +76,7 @@ const SHA256_PREFIX: [u8; 19] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SignatureError {
     /// The key is not an RSA key in DER.
-    #[error("the signing key of rekeys for GDOI must be an RSA key in DER")]
+    #[error("a key that signs for GDOI must be an RSA key in DER")]
     Key,
     /// The key is too short.
     #[error("the RSA key has {bits} bits, at least {LEAST_BITS} are needed")]
@@ -141,6 +141,24 @@ impl SigningKey {
             .sign_with_rng(&mut Random(entropy), self.form.padding(), hash.as_ref())
             .map_err(|_| SignatureError::Signing)
     }
+
+    /// Signs HASH_I or HASH_R as it is, whatever the form (RFC 2409 §5.1).
+    pub(crate) fn sign_proof(
+        &self,
+        proof: &[u8],
+        entropy: &mut dyn Entropy,
+    ) -> Result<Vec<u8>, SignatureError> {
+        self.key
+            .sign_with_rng(&mut Random(entropy), unprefixed(), proof)
+            .map_err(|_| SignatureError::Signing)
+    }
+}
+
+fn unprefixed() -> Pkcs1v15Sign {
+    Pkcs1v15Sign {
+        hash_len: None,
+        prefix: Box::default(),
+    }
 }
 
 /// The caller's entropy as the crate `rsa` takes it.
@@ -193,6 +211,11 @@ impl VerifyingKey {
         let key = rsa::PublicKey::from_public_key_der(der).map_err(|_| SignatureError::Key)?;
         check_length(key.size())?;
         Ok(Self(key))
+    }
+
+    /// Whether `signature` is one over HASH_I or HASH_R.
+    pub(crate) fn verifies_proof(&self, proof: &[u8], signature: &[u8]) -> bool {
+        self.0.verify(unprefixed(), proof, signature).is_ok()
     }
 
     /// Whether `signature` is one over the parts in order.

@@ -4,13 +4,13 @@ use gikev2::Secret;
 use gikev2::exchange::retransmit::RetransmissionPolicy;
 use gikev2::wire::Identification;
 
-use crate::phase1::Proposal;
+use crate::phase1::{Credentials, Method, Proposal};
 
 /// Configuration of an [`super::Initiator`].
 pub struct Config {
-    /// The key shared with the key server, which finds it by our address.
+    /// The key shared with the key server, which finds it by our address. Not used when there is a `certificate`.
     pub pre_shared_key: Secret,
-    /// Who we are; `None` is our address, which is what routers say.
+    /// Who we are; `None` is our address, which is what routers say. A `certificate` brings its own.
     pub identity: Option<Identification>,
     /// Who the key server may say it is, besides its address.
     pub key_server_identities: Vec<Identification>,
@@ -22,6 +22,15 @@ pub struct Config {
     pub lifetime_seconds: u32,
     /// Repetition of messages.
     pub retransmission: RetransmissionPolicy,
+    /// Both ends prove themselves by certificates.
+    pub certificate: Option<Credentials>,
+    /// The wall clock in seconds, by which the key server's certificate must be valid.
+    pub unix_time: u64,
+    /// Our port for what follows when a NAT is found (RFC 3947): 4500. `None` looks for no NAT.
+    ///
+    /// The owner must receive on it, and keep the NAT's mapping open for rekeys by unicast; see
+    /// [`super::Initiator::is_behind_nat`].
+    pub nat_traversal_port: Option<u16>,
 }
 
 impl Config {
@@ -35,6 +44,29 @@ impl Config {
             proposals: Proposal::ALL.to_vec(),
             lifetime_seconds: 86_400,
             retransmission: RetransmissionPolicy::default(),
+            certificate: None,
+            unix_time: 0,
+            nat_traversal_port: None,
+        }
+    }
+
+    /// The same with a certificate, at `unix_time` (seconds).
+    pub fn with_certificate(
+        certificate: Credentials,
+        unix_time: u64,
+        group: Identification,
+    ) -> Self {
+        Self {
+            certificate: Some(certificate),
+            unix_time,
+            ..Self::new(Secret::new(Vec::new()), group)
+        }
+    }
+
+    pub(super) fn method(&self) -> Method {
+        match self.certificate {
+            Some(_) => Method::Signature,
+            None => Method::PreSharedKey,
         }
     }
 }

@@ -1,12 +1,14 @@
 //! Main mode at the member (RFC 2409 §5.4): six messages, three of them ours.
 
-use gikev2::wire::{Identification, IkeSpi};
+use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
+use gikev2::wire::{IdType, Identification, IkeSpi};
 
 use super::{Association, Initiator, InitiatorError, State, Turn};
 use crate::crypto::{Iv, KeyExchange};
 use crate::phase1::keys::{Exchanged, Keys, Role};
-use crate::phase1::main_mode::{clear_payloads, exchange_message, proof_message, read_proof};
-use crate::phase1::{self, NONCE_LENGTH, Phase1, Proposal};
+use crate::phase1::main_mode::{clear_payloads, exchange_payloads, proof_message, read_proof};
+use crate::phase1::nat::{self, Discovery};
+use crate::phase1::{self, Method, NONCE_LENGTH, Phase1, ProofError, Proposal};
 use crate::wire::{Chain, Cookies, ExchangeType, Header, PayloadType, Phase1Offer, Writer};
 
 /// Which of our messages is on its way.
@@ -25,6 +27,8 @@ pub(super) struct Exchanging {
     proposal: Proposal,
     key_exchange: KeyExchange,
     nonce: Vec<u8>,
+    /// Present when both ends traverse NAT.
+    discovery: Option<Discovery>,
 }
 
 /// What message 6 is read with.
@@ -44,12 +48,16 @@ impl Initiator {
             return self.fail(turn, error);
         }
         let mut body = Writer::new();
-        let offer = phase1::offer(&self.config.proposals, self.config.lifetime_seconds);
+        let offer = phase1::offer(
+            &self.config.proposals,
+            self.config.method(),
+            self.config.lifetime_seconds,
+        );
         let written = offer.and_then(|offer| offer.write(&mut body));
         let message = written.and_then(|()| {
             let mut chain = Chain::new();
             chain.push_octets(PayloadType::SECURITY_ASSOCIATION, body.octets())?;
-            phase1::push_vendor_ids(&mut chain)?;
+            phase1::push_vendor_ids(&mut chain, self.config.nat_traversal_port.is_some())?;
             self.clear_header().write_clear(&chain)
         });
         self.state = State::Opening(MainMode::Proposing {
@@ -82,13 +90,13 @@ impl Initiator {
         match std::mem::replace(&mut self.state, State::Closed) {
             State::Opening(MainMode::Proposing { offer }) => {
                 self.state = match self.read_choice(header, message) {
-                    Some(proposal) => return self.exchange(turn, header.cookies, offer, proposal),
+                    Some(choice) => return self.exchange(turn, header.cookies, offer, choice),
                     None => State::Opening(MainMode::Proposing { offer }),
                 };
             }
             State::Opening(MainMode::Exchanging(exchanging)) => {
                 self.state = match self.read_exchange(&exchanging, header, message) {
-                    Some(proving) => return self.prove(turn, proving),
+                    Some((proving, nat)) => return self.prove(turn, proving, nat),
                     None => State::Opening(MainMode::Exchanging(exchanging)),
                 };
             }
@@ -113,16 +121,17 @@ impl Initiator {
         }
     }
 
-    /// Message 2: which of our transforms it is.
-    fn read_choice(&self, header: &Header, message: &[u8]) -> Option<Proposal> {
+    /// Message 2: which of our transforms it is, and whether both ends traverse NAT.
+    fn read_choice(&self, header: &Header, message: &[u8]) -> Option<(Proposal, bool)> {
         if header.cookies.responder == IkeSpi::ZERO {
             return None;
         }
         let payloads = clear_payloads(header, message).ok()?;
         let payload = payloads.one(PayloadType::SECURITY_ASSOCIATION).ok()?;
         let answer = Phase1Offer::parse(&payload).ok()?;
-        let (proposal, _) = phase1::choose(&answer, &self.config.proposals)?;
-        Some(proposal)
+        let (proposal, _) = phase1::choose(&answer, &self.config.proposals, self.config.method())?;
+        let traverses = self.config.nat_traversal_port.is_some() && nat::is_announced(&payloads);
+        Some((proposal, traverses))
     }
 
     /// Sends message 3.
@@ -131,7 +140,7 @@ impl Initiator {
         turn: &mut Turn<'_>,
         cookies: Cookies,
         offer: Vec<u8>,
-        proposal: Proposal,
+        (proposal, traverses): (Proposal, bool),
     ) {
         self.cookies = cookies;
         let Ok(key_exchange) = KeyExchange::new(proposal.group, turn.entropy) else {
@@ -140,12 +149,20 @@ impl Initiator {
         };
         let mut nonce = vec![0; NONCE_LENGTH];
         turn.entropy.fill(&mut nonce);
-        let message = exchange_message(self.clear_header(), key_exchange.public_value(), &nonce);
+        let discovery = traverses.then_some(Discovery {
+            hash: proposal.hash,
+            cookies,
+            local: self.local,
+            remote: self.remote,
+        });
+        let message = exchange_payloads(key_exchange.public_value(), &nonce, discovery.as_ref())
+            .and_then(|chain| self.clear_header().write_clear(&chain));
         self.state = State::Opening(MainMode::Exchanging(Box::new(Exchanging {
             offer,
             proposal,
             key_exchange,
             nonce,
+            discovery,
         })));
         self.send(turn, EXCHANGE, 3, message);
     }
@@ -156,7 +173,7 @@ impl Initiator {
         exchanging: &Exchanging,
         header: &Header,
         message: &[u8],
-    ) -> Option<Proving> {
+    ) -> Option<(Proving, nat::Found)> {
         let payloads = clear_payloads(header, message).ok()?;
         let public = payloads.one(PayloadType::KEY_EXCHANGE).ok()?.body();
         let nonce = phase1::nonce(&payloads).ok()?;
@@ -170,30 +187,40 @@ impl Initiator {
         };
         let keys = Keys::new(
             exchanging.proposal,
-            &self.config.pre_shared_key,
+            (self.config.method() == Method::PreSharedKey).then_some(&self.config.pre_shared_key),
             &shared,
             &exchanged,
         )?;
         let iv = keys.first_iv(&exchanged);
-        Some(Proving {
+        let proving = Proving {
             keys,
             exchanged,
             iv,
-        })
+        };
+        let discovery = exchanging.discovery.as_ref();
+        let nat = discovery.map(|it| it.compare(&payloads));
+        Some((proving, nat.unwrap_or_default()))
     }
 
-    /// Sends message 5.
-    fn prove(&mut self, turn: &mut Turn<'_>, mut proving: Proving) {
+    /// Sends message 5; with a NAT on the way between the ports for that (RFC 3947 §4).
+    fn prove(&mut self, turn: &mut Turn<'_>, mut proving: Proving, nat: nat::Found) {
+        self.nat = nat;
+        if let Some(port) = self.config.nat_traversal_port
+            && (nat.peer || nat.ourselves)
+        {
+            self.local.set_port(port);
+            self.remote.set_port(NAT_TRAVERSAL_PORT);
+        }
         let identity = self.config.identity.clone();
         let identity =
             identity.unwrap_or_else(|| Identification::address(self.local.ip().to_canonical()));
-        let message = proof_message(
-            &proving.keys,
-            Role::Initiator,
-            &proving.exchanged,
-            &identity,
-            proving.iv,
-        );
+        let (keys, exchanged) = (&proving.keys, &proving.exchanged);
+        let message = match &self.config.certificate {
+            None => proof_message(keys, Role::Initiator, exchanged, &identity, proving.iv),
+            Some(own) => own
+                .prove(keys, Role::Initiator, exchanged, turn.entropy)
+                .and_then(|chain| keys.protection.seal(EXCHANGE, 0, proving.iv, &chain)),
+        };
         let message = message.map(|(message, iv)| {
             proving.iv = iv;
             message
@@ -204,7 +231,7 @@ impl Initiator {
 
     /// Message 6: who the key server is, when it proves that and may be it.
     fn read_proof(
-        &self,
+        &mut self,
         proving: &Proving,
         header: &Header,
         message: &[u8],
@@ -214,10 +241,30 @@ impl Initiator {
             exchanged,
             iv,
         } = proving;
-        let (identity, last) =
-            read_proof(keys, Role::Responder, exchanged, *iv, header, message).ok()??;
-        let accepted = phase1::is_address_of(&identity, self.remote.ip())
-            || self.config.key_server_identities.contains(&identity);
-        accepted.then_some((identity, last))
+        let named = |identity: &Identification| {
+            phase1::is_address_of(identity, self.remote.ip())
+                || self.config.key_server_identities.contains(identity)
+        };
+        let Some(own) = &self.config.certificate else {
+            let (identity, last) =
+                read_proof(keys, Role::Responder, exchanged, *iv, header, message).ok()??;
+            // Behind a NAT it says an address that we do not know. The key is that of the one that we do.
+            let address = matches!(
+                identity.id_type,
+                IdType::IPV4_ADDRESS | IdType::IPV6_ADDRESS
+            );
+            return (named(&identity) || (self.nat.peer && address)).then_some((identity, last));
+        };
+        let opened = keys.protection.open(header, *iv, message)?;
+        let payloads = opened.payloads().ok()?;
+        let unix_time = self.config.unix_time;
+        let proven = own.verify(keys, Role::Responder, exchanged, &payloads, unix_time);
+        // Members have certificates of the same authority.
+        let proven = proven.and_then(|(identity, _)| match named(&identity) {
+            true => Ok(identity),
+            false => Err(ProofError::Identity(identity)),
+        });
+        self.refused_proof = proven.as_ref().err().cloned();
+        Some((proven.ok()?, opened.next_iv))
     }
 }

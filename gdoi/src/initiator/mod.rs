@@ -21,7 +21,7 @@ use gikev2::wire::{IkeSpi, WriteError};
 use gikev2::{Entropy, Transmit};
 
 use crate::phase1::main_mode::clear_payloads;
-use crate::phase1::{Phase1, Said};
+use crate::phase1::{Phase1, ProofError, Said, nat};
 use crate::wire::{Cookies, ExchangeType, Header, Notification, NotifyType, PayloadType};
 
 use main_mode::MainMode;
@@ -40,6 +40,9 @@ pub struct Initiator {
     outstanding: Option<Outstanding>,
     /// What an unauthenticated notification claimed. Good for an error message only.
     notified: Option<NotifyType>,
+    nat: nat::Found,
+    /// Why the last message 6 proved nothing. Another one may: the first can be forged.
+    refused_proof: Option<ProofError>,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
 }
@@ -102,6 +105,8 @@ impl Initiator {
             state: State::Closed,
             outstanding: None,
             notified: None,
+            nat: nat::Found::default(),
+            refused_proof: None,
             transmits: VecDeque::new(),
             events: VecDeque::new(),
         };
@@ -149,6 +154,12 @@ impl Initiator {
                 let message = waiting.message.clone();
                 self.transmit(message);
             }
+            Some(_) if self.refused_proof.is_some() => {
+                let error = InitiatorError::Configuration(
+                    "it does not accept the certificate or the identity of the key server",
+                );
+                self.fail(&mut Turn { now, entropy }, error);
+            }
             Some(waiting) => {
                 let error = InitiatorError::NoAnswer {
                     exchange: waiting.exchange,
@@ -188,7 +199,18 @@ impl Initiator {
         matches!(self.state, State::Closed)
     }
 
-    /// Our address and the key server's.
+    /// Why the key server's proof by certificate was refused, if it was.
+    pub fn refused_proof(&self) -> Option<&ProofError> {
+        self.refused_proof.as_ref()
+    }
+
+    /// Whether a NAT was found in front of us. Rekeys by unicast then come only while the owner sends keep-alives between
+    /// [`Self::addresses`] (RFC 3948 §2.3).
+    pub fn is_behind_nat(&self) -> bool {
+        self.nat.ourselves
+    }
+
+    /// Our address and the key server's. Their ports change when a NAT is found.
     pub fn addresses(&self) -> (SocketAddr, SocketAddr) {
         (self.local, self.remote)
     }

@@ -1,4 +1,4 @@
-//! Keys and proofs of phase 1 with a pre-shared key (RFC 2409 §5).
+//! Keys and proofs of phase 1 (RFC 2409 §5).
 
 use gikev2::Secret;
 
@@ -80,15 +80,18 @@ pub(super) fn cipher_key(hash: HashAlgorithm, encryption: &Secret, length: usize
 }
 
 impl Keys {
-    /// Derives all keys. `None` when the cipher does not take its key, which does not happen.
+    /// Derives all keys; without a pre-shared key those for signatures. `None` when the cipher does not take its key, which does not happen.
     pub(crate) fn new(
         proposal: Proposal,
-        pre_shared_key: &Secret,
+        pre_shared_key: Option<&Secret>,
         shared: &Secret,
         exchanged: &Exchanged,
     ) -> Option<Self> {
         let hash = proposal.hash;
-        let skeyid = skeyid(hash, pre_shared_key.as_bytes(), &exchanged.nonces);
+        let skeyid = match pre_shared_key {
+            Some(key) => skeyid(hash, key.as_bytes(), &exchanged.nonces),
+            None => hash.hmac(&exchanged.nonces.concat(), &[shared.as_bytes()]),
+        };
         let derived = derive(hash, &skeyid, shared, exchanged.cookies);
         let key = cipher_key(hash, &derived.encryption, proposal.key_length.octets());
         Some(Self {

@@ -105,7 +105,7 @@ fn keys_ivs_and_proofs_are_those_of_an_independent_derivation() {
             expect(&format!("key of {what}"), key.as_bytes());
         }
         let proposal = Proposal::new(AesKeyLength::Aes256, hash, KeyExchangeGroup::Modp2048);
-        let keys = Keys::new(proposal, &pre_shared_key, &shared, &exchanged).expect("keys");
+        let keys = Keys::new(proposal, Some(&pre_shared_key), &shared, &exchanged).expect("keys");
         let iv = keys.first_iv(&exchanged);
         expect("IV", &iv);
         expect("IV of exchange 7", &keys.protection.first_iv(iv, 7));
@@ -177,9 +177,10 @@ fn replay(values: &mut Values, secrets: &Values, datagrams: &[Vec<u8>]) {
     let payloads = clear_payloads(header, datagram).expect("payloads");
     let offer = payloads.one(PayloadType::SECURITY_ASSOCIATION);
     let offer = Phase1Offer::parse(&offer.expect("an SA")).expect("an offer");
-    let (proposal, _) = choose(&offer, &Proposal::ALL).expect("a proposal of ours");
+    let (proposal, _) =
+        choose(&offer, &Proposal::ALL, super::Method::PreSharedKey).expect("a proposal of ours");
     let pre_shared_key = Secret::from_slice(secrets.get("pre-shared key"));
-    let keys = Keys::new(proposal, &pre_shared_key, &shared, &exchanged).expect("keys");
+    let keys = Keys::new(proposal, Some(&pre_shared_key), &shared, &exchanged).expect("keys");
     let mut last = keys.first_iv(&exchanged);
     values.expect("IV of main mode", &last);
     for (number, role) in [(5, Role::Initiator), (6, Role::Responder)] {

@@ -3,6 +3,7 @@
 use gikev2::wire::{Identification, ParseError, WriteError};
 
 use super::keys::{Exchanged, Keys, Role};
+use super::nat::Discovery;
 use crate::crypto::Iv;
 use crate::wire::{
     Chain, End, ExchangeType, HEADER_LENGTH, Header, PayloadType, Payloads, WireError,
@@ -26,19 +27,22 @@ pub(crate) fn clear_payloads<'a>(
     Ok(Payloads::parse(next, octets, HEADER_LENGTH, End::Exact)?)
 }
 
-/// Message 3 or 4.
-pub(crate) fn exchange_message(
-    header: Header,
+/// The payloads of message 3 or 4.
+pub(crate) fn exchange_payloads(
     public_value: &[u8],
     nonce: &[u8],
-) -> Result<Vec<u8>, WriteError> {
+    discovery: Option<&Discovery>,
+) -> Result<Chain, WriteError> {
     let mut chain = Chain::new();
     chain.push_octets(PayloadType::KEY_EXCHANGE, public_value)?;
     chain.push_octets(PayloadType::NONCE, nonce)?;
-    header.write_clear(&chain)
+    if let Some(discovery) = discovery {
+        discovery.push(&mut chain)?;
+    }
+    Ok(chain)
 }
 
-/// Message 5 or 6, and the IV that follows it.
+/// Message 5 or 6 with a pre-shared key, and the IV that follows it.
 pub(crate) fn proof_message(
     keys: &Keys,
     role: Role,

@@ -1,8 +1,10 @@
-//! What both ends of phase 1 have in common: IKEv1 main mode with a pre-shared key (RFC 2409).
+//! What both ends of phase 1 have in common: IKEv1 main mode with a pre-shared key or RSA signatures (RFC 2409).
 
 mod association;
+mod certificate;
 pub(crate) mod keys;
 pub(crate) mod main_mode;
+pub(crate) mod nat;
 mod proposal;
 pub(crate) mod protection;
 
@@ -10,13 +12,14 @@ pub(crate) mod protection;
 mod known_answers;
 
 pub(crate) use association::{Phase1, Said};
+pub use certificate::{Credentials, ProofError};
 pub use proposal::Proposal;
-pub(crate) use proposal::{choose, offer};
+pub(crate) use proposal::{Method, choose, offer};
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use gikev2::wire::{IdType, Identification, ParseError, WriteError};
+use gikev2::wire::{Identification, ParseError, WriteError};
 
 use crate::wire::{Chain, PayloadType, Payloads, WireError};
 
@@ -32,7 +35,10 @@ const NONCE_LENGTHS: RangeInclusive<usize> = 8..=256;
 pub(crate) const NONCE_LENGTH: usize = 32;
 
 /// Says in message 1 or 2 what we can do.
-pub(crate) fn push_vendor_ids(chain: &mut Chain) -> Result<(), WriteError> {
+pub(crate) fn push_vendor_ids(chain: &mut Chain, traverses_nat: bool) -> Result<(), WriteError> {
+    if traverses_nat {
+        chain.push_octets(PayloadType::VENDOR_ID, &nat::VENDOR_ID)?;
+    }
     chain.push_octets(PayloadType::VENDOR_ID, &DEAD_PEER_DETECTION)
 }
 
@@ -53,8 +59,5 @@ pub(crate) fn nonce<'a>(payloads: &Payloads<'a>) -> Result<&'a [u8], WireError> 
 
 /// Whether a peer at `address` may call itself `identity` without more: by that address.
 pub(crate) fn is_address_of(identity: &Identification, address: IpAddr) -> bool {
-    matches!(
-        identity.id_type,
-        IdType::IPV4_ADDRESS | IdType::IPV6_ADDRESS
-    ) && *identity == Identification::address(address.to_canonical())
+    *identity == Identification::address(address.to_canonical())
 }

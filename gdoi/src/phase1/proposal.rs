@@ -17,8 +17,12 @@ const HASH: Choice<HashAlgorithm> = Choice::new(
     "2, SHA-1, or 4, SHA-256",
     &[(2, HashAlgorithm::Sha1), (4, HashAlgorithm::Sha256)],
 );
-const AUTHENTICATION: Choice<()> =
-    Choice::new(3, "authentication", "1, a pre-shared key", &[(1, ())]);
+const AUTHENTICATION: Choice<Method> = Choice::new(
+    3,
+    "authentication",
+    "1, a pre-shared key, or 3, RSA signatures",
+    &[(1, Method::PreSharedKey), (3, Method::Signature)],
+);
 const GROUP: Choice<KeyExchangeGroup> = Choice::new(
     4,
     "group",
@@ -34,7 +38,15 @@ const LIFE_DURATION: u16 = 12;
 const KEY_LENGTH: Choice<AesKeyLength> =
     Choice::new(14, "key length", "128 or 256", AesKeyLength::BY_BITS);
 
-/// Algorithms of a phase 1 association, authenticated by a pre-shared key and encrypted with AES-CBC.
+/// How both ends prove who they are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Method {
+    PreSharedKey,
+    /// RSA, with certificates.
+    Signature,
+}
+
+/// Algorithms of a phase 1 association, which is encrypted with AES-CBC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Proposal {
     /// Length of the encryption key.
@@ -80,23 +92,29 @@ impl Proposal {
     ///
     /// # Errors
     /// [`ParseError`] when one of its algorithms is not ours.
-    fn parse(transform: &[u8]) -> Result<Self, ParseError> {
+    fn parse(transform: &[u8]) -> Result<(Self, Method), ParseError> {
         let mut reader = Reader::new(transform);
         reader.u8("transform number")?;
         expect(&mut reader, "transform ID", KEY_IKE, "1, KEY_IKE")?;
         reader.take("transform reserved", 2)?;
         let attributes = Attributes::parse(&mut reader)?;
         ENCRYPTION.required(&attributes)?;
-        AUTHENTICATION.required(&attributes)?;
-        Ok(Self {
+        let method = AUTHENTICATION.required(&attributes)?;
+        let proposal = Self {
             key_length: KEY_LENGTH.required(&attributes)?,
             hash: HASH.required(&attributes)?,
             group: GROUP.required(&attributes)?,
-        })
+        };
+        Ok((proposal, method))
     }
 
     /// The body of a transform.
-    fn transform(self, number: u8, lifetime_seconds: u32) -> Result<Vec<u8>, WriteError> {
+    fn transform(
+        self,
+        number: u8,
+        method: Method,
+        lifetime_seconds: u32,
+    ) -> Result<Vec<u8>, WriteError> {
         let mut writer = Writer::new();
         writer.u8(number);
         writer.u8(KEY_IKE);
@@ -104,7 +122,7 @@ impl Proposal {
         ENCRYPTION.write(&mut writer, ());
         KEY_LENGTH.write(&mut writer, self.key_length);
         HASH.write(&mut writer, self.hash);
-        AUTHENTICATION.write(&mut writer, ());
+        AUTHENTICATION.write(&mut writer, method);
         GROUP.write(&mut writer, self.group);
         writer.basic(LIFE_TYPE, SECONDS);
         writer.variable(LIFE_DURATION, &lifetime_seconds.to_be_bytes())?;
@@ -115,11 +133,12 @@ impl Proposal {
 /// The offer of a member.
 pub(crate) fn offer(
     proposals: &[Proposal],
+    method: Method,
     lifetime_seconds: u32,
 ) -> Result<Phase1Offer, WriteError> {
     let transforms = (1..=u8::MAX)
         .zip(proposals)
-        .map(|(number, proposal)| proposal.transform(number, lifetime_seconds))
+        .map(|(number, proposal)| proposal.transform(number, method, lifetime_seconds))
         .collect::<Result<_, _>>()?;
     Ok(Phase1Offer {
         doi: DOI_GROUP,
@@ -133,11 +152,12 @@ pub(crate) fn offer(
     })
 }
 
-/// The most preferred of `accepted` that an offer has, and the answer that chooses it: the offer with that transform alone, its
+/// The most preferred of `accepted` that an offer has with `method`, and the answer that chooses it: the offer with that transform alone, its
 /// attributes unchanged.
 pub(crate) fn choose(
     offer: &Phase1Offer,
     accepted: &[Proposal],
+    method: Method,
 ) -> Option<(Proposal, Phase1Offer)> {
     accepted.iter().find_map(|wanted| {
         let proposals = offer.proposals.iter();
@@ -145,7 +165,8 @@ pub(crate) fn choose(
             .filter(|proposal| proposal.protocol == PROTOCOL_ISAKMP)
             .find_map(|proposal| {
                 let mut transforms = proposal.transforms.iter();
-                let transform = transforms.find(|it| Proposal::parse(it) == Ok(*wanted))?;
+                let transform =
+                    transforms.find(|it| Proposal::parse(it) == Ok((*wanted, method)))?;
                 let answer = Phase1Offer {
                     proposals: vec![Phase1Proposal {
                         transforms: vec![transform.clone()],

@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use gikev2::crypto::PeerCertificate;
 use gikev2::crypto::digest::sha256;
+use gikev2::exchange::datagram::Arrival;
 use gikev2::wire::IkeSpi;
 
 use super::pull::Pull;
 use crate::crypto::Iv;
 use crate::phase1::keys::{Exchanged, Keys};
-use crate::phase1::{Phase1, Proposal};
+use crate::phase1::{Method, Phase1, Proposal};
 use crate::wire::Cookies;
 
 /// Shortest pause between two repetitions of an answer.
@@ -23,8 +25,8 @@ pub(super) struct Association {
     pub(super) source: SocketAddr,
     /// When it began.
     pub(super) since: Instant,
-    pub(super) local: SocketAddr,
-    pub(super) remote: SocketAddr,
+    /// The way of the last message that was accepted.
+    pub(super) arrival: Arrival,
     pub(super) state: State,
     /// The last one of main mode.
     pub(super) request: Request,
@@ -35,20 +37,31 @@ pub(super) struct Association {
 /// Where an association stands.
 pub(super) enum State {
     /// Message 2 is sent.
-    Chosen {
-        /// Body of the member's SA payload.
-        offer: Vec<u8>,
-        proposal: Proposal,
-    },
+    Chosen(Chosen),
     /// Message 4 is sent.
     Exchanged(Box<Unproven>),
     /// The member proved itself.
     Established(Box<Established>),
 }
 
+/// What message 3 is read with.
+pub(super) struct Chosen {
+    /// Body of the member's SA payload.
+    pub(super) offer: Vec<u8>,
+    pub(super) proposal: Proposal,
+    pub(super) method: Method,
+    /// Whether both ends traverse NAT.
+    pub(super) traverses_nat: bool,
+}
+
 /// What message 5 is read with.
 pub(super) struct Unproven {
     pub(super) proposal: Proposal,
+    pub(super) method: Method,
+    /// Whether the member is behind a NAT.
+    pub(super) behind_nat: bool,
+    /// How many more chains of certificates are looked at.
+    pub(super) chains_left: u8,
     pub(super) keys: Keys,
     pub(super) exchanged: Exchanged,
     pub(super) iv: Iv,
@@ -58,6 +71,7 @@ pub(super) struct Unproven {
 pub(super) struct Established {
     pub(super) proposal: Proposal,
     pub(super) phase1: Phase1,
+    pub(super) certificate: Option<PeerCertificate>,
     /// By message ID.
     pub(super) pulls: BTreeMap<u32, Pull>,
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use gikev2::Secret;
 use gikev2::wire::Identification;
 
-use crate::phase1::{self, Proposal};
+use crate::phase1::{self, Credentials, Proposal};
 
 /// Finds pre-shared keys. In main mode the key is needed before the member can say who it is, so its address must tell.
 pub trait PreSharedKeys: Send + Sync {
@@ -14,7 +14,7 @@ pub trait PreSharedKeys: Send + Sync {
     fn key(&self, address: IpAddr) -> Option<&Secret>;
 
     /// Whether the member that proved this key may call itself `identity`. Without more only its address: with one key for
-    /// several members, each could be any of them.
+    /// several members, each could be any of them. A member behind a NAT that may not is known by `address` instead.
     fn may_be(&self, address: IpAddr, identity: &Identification) -> bool {
         phase1::is_address_of(identity, address)
     }
@@ -22,10 +22,13 @@ pub trait PreSharedKeys: Send + Sync {
 
 /// Configuration of a [`super::Responder`].
 pub struct Config {
-    /// Who we are; `None` is the address that the member speaks to.
+    /// Who we are to members with a pre-shared key; `None` is the address that the member speaks to.
     pub identity: Option<Identification>,
     /// Pre-shared keys of members.
     pub pre_shared_keys: Box<dyn PreSharedKeys>,
+    /// Our certificate and the authorities whose members we accept; `None` refuses certificates. See
+    /// [`super::Responder::set_unix_time`].
+    pub certificate: Option<Credentials>,
     /// What may protect phase 1.
     pub proposals: Vec<Proposal>,
     /// Caps and times.
@@ -38,6 +41,7 @@ impl Config {
         Self {
             identity: None,
             pre_shared_keys,
+            certificate: None,
             proposals: Proposal::ALL.to_vec(),
             limits: Limits::default(),
         }

@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 
+use gikev2::crypto::PeerCertificate;
 use gikev2::wire::{Identification, IkeSpi, WriteError};
 
-use crate::phase1::Proposal;
+use crate::phase1::{ProofError, Proposal};
 use crate::wire::{ExchangeType, WireError};
 
 /// Names one registration. It goes stale when its association ends.
@@ -67,6 +68,8 @@ pub enum Event {
 pub struct RegistrationRequest {
     /// The proven identity.
     pub identity: Identification,
+    /// The certificate that proved it; `None` with a pre-shared key.
+    pub certificate: Option<PeerCertificate>,
     /// The group asked for: a number or an address.
     pub group: Identification,
     /// What protects phase 1.
@@ -86,6 +89,9 @@ pub enum RejectReason {
     /// There is no pre-shared key for the address.
     #[error("no pre-shared key for this address")]
     UnknownAddress,
+    /// The peer proves itself by certificate, and we cannot.
+    #[error("the peer wants certificates, and this key server has none with an RSA key")]
+    NoCertificate,
     /// None of the algorithms is acceptable.
     #[error("no proposal chosen")]
     NoProposalChosen,
@@ -104,6 +110,9 @@ pub enum RejectReason {
     /// The peer has another pre-shared key, or somebody changed the message.
     #[error("authentication failed: another pre-shared key?")]
     Authentication,
+    /// The peer's certificate or signature is not acceptable.
+    #[error("authentication failed: {0}")]
+    Certificate(ProofError),
     /// The peer's address may not have the identity.
     #[error("the identity does not belong to the address")]
     Identity,
@@ -118,12 +127,14 @@ impl RejectReason {
         label {
             Self::Malformed(_) => "malformed",
             Self::UnknownAddress => "unknown_address",
+            Self::NoCertificate => "no_certificate",
             Self::NoProposalChosen => "no_proposal_chosen",
             Self::KeyExchange => "key_exchange",
             Self::HalfOpenLimit => "half_open_limit",
             Self::AssociationLimit => "association_limit",
             Self::ExchangeLimit => "exchange_limit",
             Self::Authentication => "authentication",
+            Self::Certificate(_) => "certificate",
             Self::Identity => "identity",
             Self::Exchange(_) => "exchange",
         }

@@ -1,18 +1,23 @@
 //! Main mode at the key server (RFC 2409 §5.4). The member repeats what is not answered, so nothing is repeated here but answers.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use gikev2::Entropy;
 use gikev2::responder::half_open::Room;
-use gikev2::wire::{Identification, IkeSpi};
+use gikev2::wire::IkeSpi;
 
-use super::association::{Association, Established, Request, State, Unproven};
+use super::association::{Association, Chosen, Established, Request, State, Unproven};
 use super::{Arrival, Fate, RejectReason, Responder, Turn};
-use crate::crypto::{Iv, KeyExchange};
-use crate::phase1::keys::{Exchanged, Keys, Role};
-use crate::phase1::main_mode::{clear_payloads, exchange_message, proof_message, read_proof};
-use crate::phase1::{self, NONCE_LENGTH, Phase1, Proposal};
+use crate::crypto::KeyExchange;
+use crate::phase1::keys::{Exchanged, Keys};
+use crate::phase1::main_mode::{clear_payloads, exchange_payloads};
+use crate::phase1::nat::{self, Discovery};
+use crate::phase1::{self, Method, NONCE_LENGTH, Phase1};
 use crate::wire::{Chain, Cookies, Header, PayloadType, Phase1Offer};
+
+/// Most chains of certificates that are looked at for one association: each costs signatures, and its sender has proven nothing.
+const MOST_CHAINS: u8 = 4;
 
 impl Responder {
     /// Takes in message 1.
@@ -45,19 +50,7 @@ impl Responder {
         message: &[u8],
     ) -> Result<(), RejectReason> {
         let address = arrival.remote.ip();
-        if self
-            .config
-            .pre_shared_keys
-            .key(address.to_canonical())
-            .is_none()
-        {
-            return Err(RejectReason::UnknownAddress);
-        }
-        let payloads = clear_payloads(header, message)?;
-        let payload = payloads.one(PayloadType::SECURITY_ASSOCIATION)?;
-        let offer = Phase1Offer::parse(&payload)?;
-        let (proposal, chosen) =
-            phase1::choose(&offer, &self.config.proposals).ok_or(RejectReason::NoProposalChosen)?;
+        let (chosen, answer) = self.choose(address, header, message)?;
         self.make_room(turn, arrival)?;
 
         let cookies = Cookies {
@@ -67,9 +60,9 @@ impl Responder {
         let mut chain = Chain::new();
         let answer = chain
             .push(PayloadType::SECURITY_ASSOCIATION, |writer| {
-                chosen.write(writer)
+                answer.write(writer)
             })
-            .and_then(|()| phase1::push_vendor_ids(&mut chain))
+            .and_then(|()| phase1::push_vendor_ids(&mut chain, chosen.traverses_nat))
             .and_then(|()| clear_header(cookies, header).write_clear(&chain));
         // What was read from one datagram fits another.
         let answer = answer.map_err(|_| RejectReason::NoProposalChosen)?;
@@ -79,12 +72,8 @@ impl Responder {
             cookies,
             source: arrival.remote,
             since: turn.now,
-            local: arrival.local,
-            remote: arrival.remote,
-            state: State::Chosen {
-                offer: payload.body().to_vec(),
-                proposal,
-            },
+            arrival,
+            state: State::Chosen(chosen),
             request,
             deadline: turn.now + self.config.limits.half_open_lifetime,
         };
@@ -93,6 +82,48 @@ impl Responder {
         self.half_open.insert(turn.now, address, association.name());
         self.settle(association, Fate::Keep);
         Ok(())
+    }
+
+    /// What we take of message 1 from `address`, and the SA of our answer. Routers offer all that they have for any peer, so a
+    /// key for the address goes before certificates.
+    fn choose(
+        &self,
+        address: IpAddr,
+        header: &Header,
+        message: &[u8],
+    ) -> Result<(Chosen, Phase1Offer), RejectReason> {
+        let key = self.config.pre_shared_keys.key(address.to_canonical());
+        let methods = [
+            (
+                Method::PreSharedKey,
+                key.map(drop).ok_or(RejectReason::UnknownAddress),
+            ),
+            (
+                Method::Signature,
+                (self.config.certificate.as_ref().map(drop)).ok_or(RejectReason::NoCertificate),
+            ),
+        ];
+        let payloads = clear_payloads(header, message)?;
+        let payload = payloads.one(PayloadType::SECURITY_ASSOCIATION)?;
+        let offer = Phase1Offer::parse(&payload)?;
+        let mut missing = None;
+        for (method, possible) in methods {
+            let choice = phase1::choose(&offer, &self.config.proposals, method);
+            match (choice, possible) {
+                (None, _) => {}
+                (Some(_), Err(reason)) => missing = missing.or(Some(reason)),
+                (Some((proposal, answer)), Ok(())) => {
+                    let chosen = Chosen {
+                        offer: payload.body().to_vec(),
+                        proposal,
+                        method,
+                        traverses_nat: nat::is_announced(&payloads),
+                    };
+                    return Ok((chosen, answer));
+                }
+            }
+        }
+        Err(missing.unwrap_or(RejectReason::NoProposalChosen))
     }
 
     fn make_room(&mut self, turn: &mut Turn<'_>, arrival: Arrival) -> Result<(), RejectReason> {
@@ -145,21 +176,24 @@ impl Responder {
             return association;
         }
         let (state, result) = match association.state {
-            State::Chosen { offer, proposal } => {
-                match self.exchange(turn, arrival, &offer, proposal, header, message) {
-                    Ok((answer, unproven)) => (State::Exchanged(Box::new(unproven)), Ok(answer)),
-                    Err(reason) => (State::Chosen { offer, proposal }, Err(reason)),
-                }
-            }
-            State::Exchanged(unproven) => {
-                match self.check_proof(arrival, &unproven, header, message) {
-                    Ok((answer, identity, last)) => {
+            State::Chosen(chosen) => match self.exchange(turn, arrival, &chosen, header, message) {
+                Ok((answer, unproven)) => (State::Exchanged(Box::new(unproven)), Ok(answer)),
+                Err(reason) => (State::Chosen(chosen), Err(reason)),
+            },
+            State::Exchanged(mut unproven) => {
+                match self.check_proof(turn, arrival, &mut unproven, header, message) {
+                    Ok(proven) => {
                         let established = Established {
                             proposal: unproven.proposal,
-                            phase1: Phase1::new(unproven.keys.protection, last, identity),
+                            phase1: Phase1::new(
+                                unproven.keys.protection,
+                                proven.last,
+                                proven.identity,
+                            ),
+                            certificate: proven.certificate,
                             pulls: BTreeMap::new(),
                         };
-                        (State::Established(Box::new(established)), Ok(answer))
+                        (State::Established(Box::new(established)), Ok(proven.answer))
                     }
                     Err(reason) => (State::Exchanged(unproven), Err(reason)),
                 }
@@ -174,7 +208,7 @@ impl Responder {
         match result {
             Ok(answer) => {
                 association.request = Request::new(message);
-                association.remote = arrival.remote;
+                association.arrival = arrival;
                 self.transmit(arrival, association.request.answer(answer));
             }
             Err(reason) => self.reject(arrival.remote, None, reason),
@@ -187,8 +221,7 @@ impl Responder {
         &mut self,
         turn: &mut Turn<'_>,
         arrival: Arrival,
-        offer: &[u8],
-        proposal: Proposal,
+        chosen: &Chosen,
         header: &Header,
         message: &[u8],
     ) -> Result<(Vec<u8>, Unproven), RejectReason> {
@@ -196,19 +229,36 @@ impl Responder {
         let public = payloads.one(PayloadType::KEY_EXCHANGE)?.body();
         let member_nonce = phase1::nonce(&payloads)?;
         let address = arrival.remote.ip().to_canonical();
-        let pre_shared_key = self.config.pre_shared_keys.key(address);
-        let pre_shared_key = pre_shared_key.ok_or(RejectReason::UnknownAddress)?;
+        let (proposal, method) = (chosen.proposal, chosen.method);
+        let (pre_shared_key, certificate) = match method {
+            Method::PreSharedKey => {
+                let key = self.config.pre_shared_keys.key(address);
+                (Some(key.ok_or(RejectReason::UnknownAddress)?), None)
+            }
+            Method::Signature => (None, self.config.certificate.as_ref()),
+        };
+        let discovery = chosen.traverses_nat.then_some(Discovery {
+            hash: proposal.hash,
+            cookies: header.cookies,
+            local: arrival.local,
+            remote: arrival.remote,
+        });
         let invalid = |_| RejectReason::KeyExchange;
         let key_exchange = KeyExchange::new(proposal.group, turn.entropy).map_err(invalid)?;
         let shared = key_exchange.finish(public).map_err(invalid)?;
         let mut nonce = vec![0; NONCE_LENGTH];
         turn.entropy.fill(&mut nonce);
         let own = key_exchange.public_value();
-        let answer = exchange_message(clear_header(header.cookies, header), own, &nonce);
+        let answer = exchange_payloads(own, &nonce, discovery.as_ref()).and_then(|mut chain| {
+            if let Some(own) = certificate {
+                own.push_requests(&mut chain)?;
+            }
+            clear_header(header.cookies, header).write_clear(&chain)
+        });
         let answer = answer.map_err(|_| RejectReason::KeyExchange)?;
         let exchanged = Exchanged {
             cookies: header.cookies,
-            offer: offer.to_vec(),
+            offer: chosen.offer.clone(),
             public: [public.to_vec(), own.to_vec()],
             nonces: [member_nonce.to_vec(), nonce],
         };
@@ -219,41 +269,14 @@ impl Responder {
             answer,
             Unproven {
                 proposal,
+                method,
+                behind_nat: discovery.is_some_and(|it| it.compare(&payloads).peer),
+                chains_left: MOST_CHAINS,
                 keys,
                 exchanged,
                 iv,
             },
         ))
-    }
-
-    /// Answers message 5 with message 6, when it proves an identity that the address may have: that identity, and the last block
-    /// of main mode.
-    fn check_proof(
-        &self,
-        arrival: Arrival,
-        unproven: &Unproven,
-        header: &Header,
-        message: &[u8],
-    ) -> Result<(Vec<u8>, Identification, Iv), RejectReason> {
-        let Unproven {
-            keys,
-            exchanged,
-            iv,
-            ..
-        } = unproven;
-        // With another pre-shared key the message decrypts to anything, so what is wrong with it says nothing.
-        let proven = read_proof(keys, Role::Initiator, exchanged, *iv, header, message);
-        let proven = proven.ok().flatten();
-        let (identity, last) = proven.ok_or(RejectReason::Authentication)?;
-        let address = arrival.remote.ip().to_canonical();
-        if !self.config.pre_shared_keys.may_be(address, &identity) {
-            return Err(RejectReason::Identity);
-        }
-        let own = self.config.identity.clone();
-        let own = own.unwrap_or_else(|| Identification::address(arrival.local.ip().to_canonical()));
-        let answer = proof_message(keys, Role::Responder, exchanged, &own, last);
-        let (answer, last) = answer.map_err(|_| RejectReason::Authentication)?;
-        Ok((answer, identity, last))
     }
 
     /// Counts an association whose member has just proven itself among those that are up.

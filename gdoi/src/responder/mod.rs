@@ -8,6 +8,7 @@ mod association;
 mod config;
 mod event;
 mod main_mode;
+mod proof;
 mod pull;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,13 +20,13 @@ pub use event::{
     AnswerError, AssociationHandle, Event, RegistrationHandle, RegistrationRequest, RejectReason,
 };
 
-use gikev2::exchange::datagram::{with_marker, without_marker};
+use gikev2::exchange::datagram::Arrival;
 use gikev2::responder::half_open::HalfOpen;
 use gikev2::responder::peers::Peers;
 use gikev2::wire::{Identification, IkeSpi};
 use gikev2::{Entropy, Transmit};
 
-use crate::phase1::Said;
+use crate::phase1::{Credentials, Said};
 use crate::wire::{ExchangeType, Header};
 
 use association::{Association, Established, Name, State};
@@ -33,6 +34,8 @@ use association::{Association, Established, Name, State};
 /// All phase 1 associations of a key server.
 pub struct Responder {
     config: Config,
+    /// The wall clock in seconds.
+    unix_time: u64,
     /// By the cookie that we chose.
     associations: BTreeMap<IkeSpi, Association>,
     /// The same by source and cookie of the first message, to recognise its repetitions.
@@ -51,13 +54,6 @@ struct Turn<'a> {
     entropy: &'a mut dyn Entropy,
 }
 
-/// The addresses a datagram came with, and its answer goes back to.
-#[derive(Clone, Copy)]
-struct Arrival {
-    local: SocketAddr,
-    remote: SocketAddr,
-}
-
 /// Whether an association lives on.
 #[derive(PartialEq, Eq)]
 enum Fate {
@@ -70,6 +66,7 @@ impl Responder {
     pub fn new(config: Config) -> Self {
         Self {
             config,
+            unix_time: 0,
             associations: BTreeMap::new(),
             by_opening: BTreeMap::new(),
             half_open: HalfOpen::default(),
@@ -85,6 +82,21 @@ impl Responder {
         self.config.pre_shared_keys = pre_shared_keys;
     }
 
+    /// Replaces our certificate and the authorities: every proof from now on is judged by them.
+    pub fn set_certificate(&mut self, certificate: Option<Credentials>) {
+        self.config.certificate = certificate;
+    }
+
+    /// Replaces the limits, for associations that begin from now on.
+    pub fn set_limits(&mut self, limits: Limits) {
+        self.config.limits = limits;
+    }
+
+    /// Says what the wall clock shows, in seconds, before datagrams are taken in. Until then no certificate is valid.
+    pub fn set_unix_time(&mut self, unix_time: u64) {
+        self.unix_time = unix_time;
+    }
+
     /// Takes a datagram in that arrived at our address `local` from `remote`.
     pub fn handle_datagram(
         &mut self,
@@ -94,13 +106,13 @@ impl Responder {
         datagram: &[u8],
         entropy: &mut dyn Entropy,
     ) {
-        let Some(message) = without_marker(local, remote, datagram) else {
+        let Some((arrival, message)) = Arrival::of(local, remote, datagram) else {
             return;
         };
         let Ok(header) = Header::parse(message) else {
             return;
         };
-        let (arrival, mut turn) = (Arrival { local, remote }, Turn { now, entropy });
+        let mut turn = Turn { now, entropy };
         if header.exchange == ExchangeType::AGGRESSIVE_MODE {
             return self.reject(remote, None, RejectReason::Exchange(header.exchange));
         }
@@ -113,7 +125,7 @@ impl Responder {
         // The pre-shared key belongs to the address, so another one is another peer.
         let cookie = header.cookies.responder;
         let belongs = self.associations.get(&cookie).is_some_and(|association| {
-            association.cookies == header.cookies && association.remote.ip() == remote.ip()
+            association.cookies == header.cookies && association.source.ip() == remote.ip()
         });
         if !belongs {
             return;
@@ -157,8 +169,7 @@ impl Responder {
             _ => (false, Fate::Keep),
         };
         if authentic {
-            association.local = arrival.local;
-            association.remote = arrival.remote;
+            association.arrival = arrival;
             association.deadline = turn.now + self.config.limits.idle;
         }
         fate
@@ -204,8 +215,7 @@ impl Responder {
         if let State::Established(established) = &mut association.state
             && let Ok(message) = established.phase1.delete(entropy)
         {
-            let (local, remote) = (association.local, association.remote);
-            self.transmit(Arrival { local, remote }, message);
+            self.transmit(association.arrival, message);
         }
         self.settle(association, Fate::Remove);
     }
@@ -232,12 +242,7 @@ impl Responder {
     }
 
     fn transmit(&mut self, arrival: Arrival, message: Vec<u8>) {
-        let Arrival { local, remote } = arrival;
-        self.transmits.push_back(Transmit {
-            local,
-            remote,
-            payload: with_marker(local, remote, message),
-        });
+        self.transmits.push_back(arrival.answer(message));
     }
 
     fn reject(

@@ -101,6 +101,7 @@ impl Responder {
             handle: handle(header),
             request: Box::new(RegistrationRequest {
                 identity: established.phase1.peer.clone(),
+                certificate: established.certificate.clone(),
                 group,
                 proposal: established.proposal,
                 local: arrival.local,
@@ -250,7 +251,7 @@ fn open<'a>(
 ) -> Result<Open<'a>, AnswerError> {
     let association = associations.get_mut(&handle.association.0);
     let association = association.ok_or(AnswerError::Stale)?;
-    let (local, remote) = (association.local, association.remote);
+    let arrival = association.arrival;
     let State::Established(established) = &mut association.state else {
         return Err(AnswerError::Stale);
     };
@@ -259,7 +260,7 @@ fn open<'a>(
     Ok(Open {
         message_id: handle.message_id,
         phase1: &mut established.phase1,
-        arrival: Arrival { local, remote },
+        arrival,
         pull: pull.ok_or(AnswerError::Stale)?,
     })
 }

@@ -92,6 +92,13 @@ impl<'a> Payloads<'a> {
         self.payloads.iter()
     }
 
+    /// The bodies of all payloads of a type, in order.
+    pub fn bodies(&self, payload_type: PayloadType) -> impl Iterator<Item = &'a [u8]> {
+        let all = self.payloads.iter();
+        all.filter(move |payload| payload.payload_type == payload_type)
+            .map(Payload::body)
+    }
+
     /// Their octets, without padding.
     pub fn octets(&self) -> &'a [u8] {
         self.octets

@@ -23,6 +23,8 @@ registry! {
         TRANSFORM = 3, "T";
         KEY_EXCHANGE = 4, "KE";
         IDENTIFICATION = 5, "ID";
+        CERTIFICATE = 6, "CERT";
+        CERTIFICATE_REQUEST = 7, "CR";
         HASH = 8, "HASH";
         SIGNATURE = 9, "SIG";
         NONCE = 10, "Nonce";
@@ -33,6 +35,7 @@ registry! {
         TEK_POLICY = 16, "SA TEK";
         KEY_DOWNLOAD = 17, "KD";
         SEQUENCE_NUMBER = 18, "SEQ";
+        NAT_DISCOVERY = 20, "NAT-D";
         GROUP_ASSOCIATED_POLICY = 22, "GAP";
     }
 }

@@ -56,7 +56,7 @@ end!(Responder, gikev2::responder::Event, unix_time());
 end!(gdoi::initiator::Initiator, gdoi::initiator::Event);
 end!(gdoi::responder::Responder, gdoi::responder::Event);
 
-fn unix_time() -> u64 {
+pub(crate) fn unix_time() -> u64 {
     SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .expect("after 1970")

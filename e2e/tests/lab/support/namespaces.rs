@@ -12,6 +12,8 @@ use nix::sched::{CloneFlags, setns};
 pub(crate) const OURS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 1));
 /// The other end's address.
 pub(crate) const THEIRS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
+/// The address of an end that is behind a NAT.
+pub(crate) const INSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 7, 2));
 
 /// Whether namespaces can be made. Without root the test is skipped with a message, or fails when `CI` is set.
 pub(crate) fn available() -> bool {
@@ -78,10 +80,31 @@ impl Cable {
         &self.theirs
     }
 
+    /// Gives the end with `address` the further one [`INSIDE`], which a NAT there translates to it.
+    pub(crate) fn translate(&self, address: IpAddr) {
+        let namespace = if address == OURS {
+            &self.ours
+        } else {
+            &self.theirs
+        };
+        ip(&format!("-n {namespace} address add {INSIDE}/32 dev lo"));
+        ip(&format!(
+            "netns exec {namespace} nft add table ip nat ; \
+             add chain ip nat out {{ type nat hook postrouting priority 100 ; }} ; \
+             add rule ip nat out ip saddr {INSIDE} ip protocol udp snat to {address}:40000-40999"
+        ));
+    }
+
     /// A UDP socket at our end.
     pub(crate) fn socket(&self, port: u16) -> UdpSocket {
+        self.socket_at(OURS, port)
+    }
+
+    /// The same with another address of it.
+    pub(crate) fn socket_at(&self, address: IpAddr, port: u16) -> UdpSocket {
         inside(&self.ours, move || {
-            UdpSocket::bind(SocketAddr::new(OURS, port)).expect("nobody else is in the namespace")
+            UdpSocket::bind(SocketAddr::new(address, port))
+                .expect("nobody else is in the namespace")
         })
     }
 }

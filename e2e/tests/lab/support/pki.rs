@@ -85,7 +85,18 @@ impl Authority {
 
     /// What one of our ends needs to prove that it is `name`.
     pub(crate) fn credentials(&self, name: &str, kind: Kind) -> CertificateCredentials {
-        let issued = self.issue(name, kind);
+        self.credentials_of(&self.issue(name, kind))
+    }
+
+    /// The same for GDOI.
+    pub(crate) fn credentials_for_gdoi(&self, name: &str) -> gdoi::phase1::Credentials {
+        let issued = self.issue(name, Kind::Rsa);
+        let identity = gikev2::wire::Identification::fqdn(name);
+        let (own, key) = (self.credentials_of(&issued), issued.key.serialized_der());
+        gdoi::phase1::Credentials::new(identity, &own, key).expect("an RSA key")
+    }
+
+    fn credentials_of(&self, issued: &Issued) -> CertificateCredentials {
         CertificateCredentials {
             chain: vec![issued.certificate.der().to_vec()],
             signer: Arc::new(

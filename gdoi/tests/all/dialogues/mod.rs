@@ -1,6 +1,8 @@
 //! Whole exchanges between our two ends.
 
+mod certificates;
 mod hostile;
+mod nat;
 mod push;
 mod registration;
 mod reliability;

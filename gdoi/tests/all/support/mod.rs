@@ -4,6 +4,7 @@
 pub(crate) mod entropy;
 pub(crate) mod group;
 mod peers;
+pub(crate) mod pki;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -1,0 +1,68 @@
+//! An authority and certificates for phase 1, made by a library that is not ours.
+
+use std::sync::Arc;
+
+use gdoi::phase1::Credentials;
+use gikev2::crypto::TrustAnchors;
+use gikev2::crypto::signature::PrivateKey;
+use gikev2::exchange::authentication::CertificateCredentials;
+use gikev2::wire::Identification;
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, PKCS_RSA_SHA256,
+    RsaKeySize, date_time_ymd,
+};
+
+/// 2026-07-01 00:00 UTC, in seconds.
+pub(crate) const NOW: u64 = 1_782_864_000;
+
+pub(crate) fn rsa_key() -> KeyPair {
+    KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048).expect("a key pair")
+}
+
+pub(crate) struct Authority(pub(crate) CertifiedIssuer<'static, KeyPair>);
+
+impl Authority {
+    pub(crate) fn new(name: &str) -> Self {
+        let mut parameters = CertificateParams::new(Vec::new()).expect("parameters");
+        parameters.distinguished_name.push(DnType::CommonName, name);
+        parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = KeyPair::generate().expect("a key pair");
+        Self(CertifiedIssuer::self_signed(parameters, key).expect("a certificate"))
+    }
+
+    /// A certificate of `key` for a host name or an address, which ends `seconds` after [`NOW`].
+    pub(crate) fn issue(&self, name: &str, key: &KeyPair, seconds: u64) -> rcgen::Certificate {
+        let mut parameters = CertificateParams::new(vec![name.to_owned()]).expect("parameters");
+        parameters.distinguished_name = rcgen::DistinguishedName::new();
+        parameters.distinguished_name.push(DnType::CommonName, name);
+        parameters.not_after =
+            date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(NOW + seconds);
+        parameters.signed_by(key, &self.0).expect("a certificate")
+    }
+
+    /// One that trusts this authority, claims `identity`, shows `certificate` and signs with `key`.
+    pub(crate) fn trusted_by(
+        &self,
+        identity: Identification,
+        certificate: &rcgen::Certificate,
+        key: &KeyPair,
+    ) -> Credentials {
+        let key = key.serialized_der();
+        let anchors = TrustAnchors::new([self.0.der().to_vec()]).expect("an authority");
+        let own = CertificateCredentials {
+            chain: vec![certificate.der().to_vec()],
+            signer: Arc::new(PrivateKey::from_pkcs8(key).expect("a key")),
+            trust_anchors: Arc::new(anchors),
+        };
+        Credentials::new(identity, &own, key).expect("an RSA key")
+    }
+
+    /// What `name` needs to prove itself for `seconds`.
+    pub(crate) fn credentials(&self, name: &str, seconds: u64) -> Credentials {
+        let key = rsa_key();
+        let identity = name.parse();
+        let identity =
+            identity.map_or_else(|_| Identification::fqdn(name), Identification::address);
+        self.trusted_by(identity, &self.issue(name, &key, seconds), &key)
+    }
+}
