@@ -183,6 +183,14 @@ pub enum EspEncryption {
     Aes128Gcm,
     /// ChaCha20-Poly1305 (RFC 7634).
     ChaCha20Poly1305,
+    /// AES-256-CBC with HMAC-SHA-256. This and the following are for groups that admit GDOI only.
+    Aes256CbcSha256,
+    /// AES-128-CBC with HMAC-SHA-256.
+    Aes128CbcSha256,
+    /// AES-256-CBC with HMAC-SHA-1.
+    Aes256CbcSha1,
+    /// AES-128-CBC with HMAC-SHA-1.
+    Aes128CbcSha1,
 }
 
 /// Protection against replays.
@@ -245,11 +253,27 @@ pub enum Action {
 }
 
 impl EspEncryption {
-    /// Octets of keying material of one SA: the key and its 4-octet salt (RFC 9838 §3.4).
+    /// Octets of keying material of one SA: the key and its 4-octet salt (RFC 9838 §3.4); with CBC the key, then that of
+    /// the HMAC.
     pub const fn keying_material_octets(self) -> usize {
         match self {
             Self::Aes256Gcm | Self::ChaCha20Poly1305 => 36,
             Self::Aes128Gcm => 20,
+            Self::Aes256CbcSha256 => 32 + 32,
+            Self::Aes128CbcSha256 => 16 + 32,
+            Self::Aes256CbcSha1 => 32 + 20,
+            Self::Aes128CbcSha1 => 16 + 20,
+        }
+    }
+
+    /// Whether it is AES-CBC with an HMAC. Its IVs are random, so it needs no Sender-IDs.
+    pub const fn is_cbc(self) -> bool {
+        match self {
+            Self::Aes256Gcm | Self::Aes128Gcm | Self::ChaCha20Poly1305 => false,
+            Self::Aes256CbcSha256
+            | Self::Aes128CbcSha256
+            | Self::Aes256CbcSha1
+            | Self::Aes128CbcSha1 => true,
         }
     }
 }

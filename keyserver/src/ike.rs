@@ -13,6 +13,7 @@ use gikev2::crypto::{CertificateError, TrustAnchors};
 use gikev2::exchange::authentication::{CertificateCredentials, PreSharedKeys};
 use gikev2::responder;
 use gikev2::wire::{IdType, Identification};
+use keyserver_core::server::KeyServer;
 use runtime::pem;
 use zeroize::Zeroizing;
 
@@ -48,8 +49,25 @@ pub enum IkeError {
 pub struct Credentials {
     /// Who this key server is to members, and how they prove who they are.
     pub members: responder::Credentials,
-    /// Pre-shared keys of members that speak GDOI, which are found by their addresses.
-    pub routers: Option<Box<dyn gdoi::responder::PreSharedKeys>>,
+    /// The same for members that speak GDOI.
+    pub routers: Routers,
+}
+
+/// What registrations by GDOI are proven with; by default nothing.
+#[derive(Default)]
+pub struct Routers {
+    /// Found by the members' addresses.
+    keys: Arc<KeyTable>,
+    /// The certificate, if it has an RSA key.
+    certificate: Option<gdoi::phase1::Credentials>,
+}
+
+impl Routers {
+    /// Lets `core` serve GDOI with these from now on.
+    pub fn hand_to(self, core: &mut KeyServer) {
+        core.serve_gdoi(Box::new(SharedTable(self.keys)));
+        core.set_gdoi_certificate(self.certificate);
+    }
 }
 
 /// Reads the files of `config`.
@@ -59,7 +77,7 @@ pub fn credentials(config: &Config) -> Result<Credentials, IkeError> {
     let keys = path.map(KeyTable::load).transpose()?.map(Arc::new);
     let shared = || keys.clone().map(SharedTable);
     let files = authentication.certificate.as_ref();
-    let certificate = files.map(from_files).transpose()?;
+    let (certificate, key) = files.map(from_files).transpose()?.unzip();
     let identity = own_identity(&config.identity, certificate.as_ref())?;
     if let (Some(files), Some(own)) = (files, &certificate)
         && let Err(error) = own.can_prove(&identity)
@@ -67,13 +85,20 @@ pub fn credentials(config: &Config) -> Result<Credentials, IkeError> {
     {
         return Err(unusable("chainFile", &files.chain_file, error));
     }
+    // GDOI has no use for other keys than RSA.
+    let for_routers = certificate.as_ref().zip(key).and_then(|(own, key)| {
+        gdoi::phase1::Credentials::new(identity.clone(), own, key.as_bytes()).ok()
+    });
     Ok(Credentials {
         members: responder::Credentials {
             identity,
             pre_shared_keys: shared().map(|keys| -> Box<dyn PreSharedKeys> { Box::new(keys) }),
             certificate,
         },
-        routers: shared().map(|keys| -> Box<dyn gdoi::responder::PreSharedKeys> { Box::new(keys) }),
+        routers: Routers {
+            keys: keys.unwrap_or_default(),
+            certificate: for_routers,
+        },
     })
 }
 
@@ -175,23 +200,25 @@ fn identification(identity: &IdentityPattern) -> Result<Identification, &'static
     }
 }
 
-fn from_files(files: &CertificateFiles) -> Result<CertificateCredentials, IkeError> {
+/// The credentials in `files`, and their private key in DER.
+fn from_files(files: &CertificateFiles) -> Result<(CertificateCredentials, Secret), IkeError> {
     let chain = read_chain("chainFile", &files.chain_file)?;
     let refuse_key = |error: &dyn Display| unusable("keyFile", &files.key_file, error);
     let key = pem::read_private_key(&files.key_file).map_err(|error| refuse_key(&error))?;
-    let signer = PrivateKey::from_der(Zeroizing::new(key).secret_der())
-        .map_err(|error| refuse_key(&error))?;
+    let key = Secret::from_slice(Zeroizing::new(key).secret_der());
+    let signer = PrivateKey::from_der(key.as_bytes()).map_err(|error| refuse_key(&error))?;
     let refuse_trust = |error: &dyn Display| unusable("trustFile", &files.trust_file, error);
     let lists =
         pem::read_revocation_lists(&files.trust_file).map_err(|error| refuse_trust(&error))?;
     let trust_anchors = TrustAnchors::new(read_chain("trustFile", &files.trust_file)?)
         .and_then(|anchors| anchors.with_revocation_lists(lists.iter().map(|it| it.to_vec())))
         .map_err(|error| refuse_trust(&error))?;
-    Ok(CertificateCredentials {
+    let credentials = CertificateCredentials {
         chain,
         signer: Arc::new(signer),
         trust_anchors: Arc::new(trust_anchors),
-    })
+    };
+    Ok((credentials, key))
 }
 
 fn read_chain(field: &'static str, path: &Path) -> Result<Vec<Vec<u8>>, IkeError> {
@@ -208,6 +235,7 @@ fn unusable(field: &'static str, path: &Path, cause: impl Display) -> IkeError {
 }
 
 /// Pre-shared keys by identity.
+#[derive(Default)]
 struct KeyTable {
     keys: BTreeMap<Identification, Secret>,
     /// Keys that several hosts share, by pattern of their names. A host with a key of its own has no other.
@@ -337,7 +365,7 @@ mod tests {
         for (key, usable) in [(&own, true), (&other, false)] {
             std::fs::write(&files.key_file, key.serialize_pem()).expect("written");
             let own = from_files(&files).map_err(|error| error.to_string());
-            let own = own.expect("readable");
+            let (own, _) = own.expect("readable");
             let subject = own.distinguished_name().expect("a subject");
             assert_eq!(own.can_prove(&subject).is_ok(), usable);
         }

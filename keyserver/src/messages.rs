@@ -21,7 +21,9 @@ pub(crate) fn of(event: &AuditEvent) -> &'static Message {
             ..
         } => &AUTHENTICATION_FAILED,
         AuditEvent::RejectedGdoi {
-            reason: gdoi::responder::RejectReason::Authentication,
+            reason:
+                gdoi::responder::RejectReason::Authentication
+                | gdoi::responder::RejectReason::Certificate(_),
             ..
         } => &AUTHENTICATION_FAILED,
         AuditEvent::Rejected { .. } | AuditEvent::RejectedGdoi { .. } => &REJECTED,

@@ -55,6 +55,8 @@ pub struct Metrics {
     /// Members that each group can have.
     pub members_capacity: Family<GroupLabel, Gauge>,
     pub members: Family<GroupLabel, Gauge>,
+    /// Those of them that speak GDOI, in groups that admit it.
+    pub gdoi_members: Family<GroupLabel, Gauge>,
     /// Sender-IDs each group can still grant.
     pub sender_ids_free: Family<GroupLabel, Gauge>,
     /// Sender-IDs each group can grant in an epoch.
@@ -96,6 +98,7 @@ impl Metrics {
             group_info: Family::default(),
             members_capacity: Family::default(),
             members: Family::default(),
+            gdoi_members: Family::default(),
             sender_ids_free: Family::default(),
             sender_ids_capacity: Family::default(),
             next_rekey: Family::default(),
@@ -177,6 +180,11 @@ impl Metrics {
             "keyserver_members",
             "Members registered with a group",
             all.members,
+        );
+        registry.register(
+            "keyserver_gdoi_members",
+            "Registered members that speak GDOI; only for groups that admit it",
+            all.gdoi_members,
         );
         registry.register(
             "sender_ids_free",
@@ -296,6 +304,7 @@ impl Metrics {
         self.group_info.clear();
         self.members_capacity.clear();
         self.members.clear();
+        self.gdoi_members.clear();
         self.sender_ids_free.clear();
         self.sender_ids_capacity.clear();
         self.next_rekey.clear();
@@ -315,6 +324,10 @@ impl Metrics {
             self.members
                 .get_or_create(&label)
                 .set(i64::from(group.members));
+            if let Some(gdoi) = &group.gdoi {
+                let members = i64::from(gdoi.members);
+                self.gdoi_members.get_or_create(&label).set(members);
+            }
             let free = group
                 .sender_ids_capacity
                 .saturating_sub(group.sender_ids_used);

@@ -176,6 +176,19 @@ pub struct GroupStatus {
     /// The key that will sign rekeys once every member knows it.
     #[serde(default)]
     pub next_signing_key: Option<SigningKeyStatus>,
+    /// About members that speak GDOI; absent when the group admits none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gdoi: Option<GdoiStatus>,
+}
+
+/// What admitting GDOI means for a group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GdoiStatus {
+    /// Those of the registered members that speak it.
+    pub members: u32,
+    /// What the security of the group loses, one sentence each.
+    pub losses: Vec<String>,
 }
 
 /// A traffic encryption key (Data-Security SA) without its key.
@@ -296,6 +309,9 @@ pub struct MemberRow {
     pub activity: MemberActivity,
     /// Version it told, when it told one.
     pub version: Option<String>,
+    /// Whether it speaks GDOI; absent for G-IKEv2.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub gdoi: bool,
 }
 
 /// What acknowledgements tell of a member. Nobody acknowledges a multicast rekey, so nothing is known then.

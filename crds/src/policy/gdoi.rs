@@ -55,8 +55,69 @@ pub enum GdoiSignatureEncoding {
     BareHash,
 }
 
-/// Checks that a group that admits such members says nothing that GDOI has no word for.
+impl GroupPolicy {
+    /// Whether senders need Sender-IDs: some association has a cipher whose IVs are counted.
+    pub fn needs_sender_ids(&self) -> bool {
+        let mut associations = self.security_associations.iter();
+        associations.len() == 0 || associations.any(|it| !it.encryption.is_cbc())
+    }
+
+    /// What the security of the group loses by admitting GDOI, one sentence each; nothing when it does not.
+    pub fn gdoi_losses(&self) -> Vec<&'static str> {
+        let Some(gdoi) = &self.registration.gdoi else {
+            return Vec::new();
+        };
+        let mut associations = self.security_associations.iter();
+        let cbc = associations.any(|it| it.encryption.is_cbc());
+        let losses = [
+            (
+                true,
+                "traffic keys travel over IKEv1, which has no protection against quantum computers",
+            ),
+            (
+                true,
+                "a pre-shared key of one GDOI member opens the traffic of the whole group, and a short one can be guessed offline",
+            ),
+            (
+                true,
+                "evicting a GDOI member interrupts the traffic of all GDOI members until they have registered again",
+            ),
+            (
+                true,
+                "there is no time-based anti-replay, and no key in advance for an outage of all key servers",
+            ),
+            (
+                gdoi.signature_hash == GdoiSignatureHash::Sha1,
+                "rekeys are signed with SHA-1",
+            ),
+            (
+                !gdoi.acknowledgements,
+                "key servers do not learn whether a rekey has reached a GDOI member",
+            ),
+            (
+                cbc,
+                "packets encrypted with AES-CBC name no sender, so replays of them go unnoticed",
+            ),
+        ];
+        let losses = losses.into_iter();
+        losses
+            .filter_map(|(holds, loss)| holds.then_some(loss))
+            .collect()
+    }
+}
+
+/// Checks that a group that admits such members says nothing that GDOI has no word for, and that no other has what is for them.
 pub(super) fn validate(group: &GroupPolicy, findings: &mut Findings) {
+    for (index, association) in group.security_associations.iter().enumerate() {
+        if association.encryption.is_cbc() && !group.registration.is_gdoi_only() {
+            findings.add(
+                format!("securityAssociations[{index}].encryption"),
+                format!("{:?}", association.encryption),
+                "only routers have AES-CBC, so the group must admit nothing but GDOI",
+                "use Aes256Gcm, or set registration.gdoi.mode to Only (in a group policy: registration.gdoi, and no registration.proposals)",
+            );
+        }
+    }
     if group.registration.gdoi.is_none() {
         return;
     }

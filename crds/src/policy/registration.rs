@@ -20,6 +20,8 @@ pub struct RegistrationPolicy {
     /// What a key server does about registrations while it reaches no quorum.
     pub without_quorum: WithoutQuorum,
     /// What may protect the IKE SA of a registration, the preferred one first: 1 to 8.
+    ///
+    /// Empty in a group that admits GDOI only.
     pub proposals: Vec<IkeProposal>,
     /// Most registrations under way at one key server; 0 for no limit but the key server's capacity.
     pub request_limit: u32,
@@ -78,9 +80,14 @@ impl Default for RegistrationPolicy {
 }
 
 impl RegistrationPolicy {
+    /// Whether members that speak GDOI are admitted, and no others.
+    pub fn is_gdoi_only(&self) -> bool {
+        self.gdoi.is_some() && self.proposals.is_empty()
+    }
+
     pub(super) fn validate(&self, findings: &mut Findings) {
         let proposals = &self.proposals;
-        if !(1..=MOST_PROPOSALS).contains(&proposals.len()) {
+        if !(1..=MOST_PROPOSALS).contains(&proposals.len()) && !self.is_gdoi_only() {
             findings.add(
                 "registration.proposals",
                 format!("{} proposals", proposals.len()),

@@ -80,7 +80,8 @@ pub struct SecurityAssociationSpec {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Transform {
-    /// Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. CBC is refused.
+    /// Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as `AES256CBC-SHA256`, is only for
+    /// groups of routers, whose `registration.gdoi.mode` is 'Only'.
     #[serde(default)]
     #[schemars(schema_with = "encryption")]
     pub encryption: Encryption,
@@ -92,7 +93,7 @@ pub struct Transform {
 
 default_is_empty_object!(Transform, AntiReplay, SecurityAssociationStatus);
 
-/// Cipher of encrypted traffic. Only ciphers that also authenticate are offered.
+/// Cipher of encrypted traffic. Each also authenticates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Encryption {
     /// AES in Galois/Counter Mode with a 256-bit key.
@@ -104,21 +105,37 @@ pub enum Encryption {
     Aes128Gcm,
     /// ChaCha20 with Poly1305, for processors without AES instructions.
     ChaCha20Poly1305,
+    /// AES-256-CBC with HMAC-SHA-256. This and the following are for groups of routers only.
+    #[serde(rename = "AES256CBC-SHA256")]
+    Aes256CbcSha256,
+    /// AES-128-CBC with HMAC-SHA-256.
+    #[serde(rename = "AES128CBC-SHA256")]
+    Aes128CbcSha256,
+    /// AES-256-CBC with HMAC-SHA-1.
+    #[serde(rename = "AES256CBC-SHA1")]
+    Aes256CbcSha1,
+    /// AES-128-CBC with HMAC-SHA-1.
+    #[serde(rename = "AES128CBC-SHA1")]
+    Aes128CbcSha1,
 }
 
 /// Schema of `transform.encryption` (C20).
 ///
-/// The names of CBC ciphers are in the schema's list although [`Encryption`] has no such value: they are what people
+/// The names of CBC ciphers without an HMAC are in the schema's list although [`Encryption`] has no such value: they are what people
 /// bring along from older configurations, and a rule can then tell them what to write instead, where the bare list
 /// would only say that the value is not supported. CBC is refused because it needs a separate integrity algorithm,
 /// and its unpredictable initialisation vectors do not fit counters that many senders share.
 fn encryption(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
-        "enum": ["AES256GCM", "AES128GCM", "ChaCha20Poly1305", "AES256CBC", "AES192CBC", "AES128CBC"],
+        "enum": [
+            "AES256GCM", "AES128GCM", "ChaCha20Poly1305",
+            "AES256CBC-SHA256", "AES128CBC-SHA256", "AES256CBC-SHA1", "AES128CBC-SHA1",
+            "AES256CBC", "AES192CBC", "AES128CBC",
+        ],
         "x-kubernetes-validations": [{
             "rule": "!self.endsWith('CBC')",
-            "message": "may not be a CBC cipher; must be 'AES256GCM', 'AES128GCM' or 'ChaCha20Poly1305', which encrypt and authenticate",
+            "message": "may not be a CBC cipher; must be 'AES256GCM', 'AES128GCM' or 'ChaCha20Poly1305', which encrypt and authenticate, or in a group of routers only a name with its HMAC, such as 'AES256CBC-SHA256'",
         }],
     })
 }

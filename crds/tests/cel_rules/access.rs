@@ -81,7 +81,23 @@ fn authentication_identity_and_authorization_of_a_group_fit_together() {
             &[("/spec/authentication", psk.clone())],
             &[],
             &[
-                "spec.registration.gdoi.mode: `registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey'",
+                "spec.registration.gdoi.mode: `registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey' or `authentication.certificate.issuer` is 'Secret'",
+            ],
+        ),
+        case(
+            "C60, certificates",
+            &with(
+                &base,
+                "/spec/registration",
+                json!({ "gdoi": { "mode": "Only" } }),
+            ),
+            &[(
+                "/spec/authentication",
+                json!({ "certificate": { "issuer": "Secret", "secretRef": { "name": "rsa" } } }),
+            )],
+            &[("/spec/authentication", json!({ "certificate": {} }))],
+            &[
+                "spec.registration.gdoi.mode: `registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey' or `authentication.certificate.issuer` is 'Secret'",
             ],
         ),
         case(

@@ -160,7 +160,12 @@ fn only_ciphers_that_authenticate_are_accepted() {
             json!({ "encryption": name }),
         )
     };
-    for accepted in ["AES256GCM", "AES128GCM", "ChaCha20Poly1305"] {
+    for accepted in [
+        "AES256GCM",
+        "AES128GCM",
+        "ChaCha20Poly1305",
+        "AES256CBC-SHA1",
+    ] {
         assert_eq!(
             create(&cipher(accepted)),
             Vec::<String>::new(),
@@ -171,7 +176,7 @@ fn only_ciphers_that_authenticate_are_accepted() {
         assert_eq!(
             create(&cipher(refused)),
             [
-                "spec.transform.encryption: may not be a CBC cipher; must be 'AES256GCM', 'AES128GCM' or 'ChaCha20Poly1305', which encrypt and authenticate"
+                "spec.transform.encryption: may not be a CBC cipher; must be 'AES256GCM', 'AES128GCM' or 'ChaCha20Poly1305', which encrypt and authenticate, or in a group of routers only a name with its HMAC, such as 'AES256CBC-SHA256'"
             ],
             "C20 {refused}"
         );

@@ -58,6 +58,7 @@ fn key_server_registry() -> Arc<Registry> {
     metrics.group_info.get_or_create(&info).set(1);
     for figure in [
         &metrics.members,
+        &metrics.gdoi_members,
         &metrics.members_capacity,
         &metrics.sender_ids_free,
         &metrics.sender_ids_capacity,

@@ -18,6 +18,8 @@ pub enum AuditEvent {
         /// Where it spoke from.
         remote: SocketAddr,
         sender_ids: Vec<u32>,
+        /// Whether it speaks GDOI.
+        gdoi: bool,
     },
     /// A member registered although nothing could be committed: it holds traffic keys, and registers again when there is a
     /// quorum.
@@ -160,6 +162,9 @@ pub enum AuditEvent {
 pub enum RefusalCause {
     #[error("there is no such group")]
     Group,
+    /// The member names its group by an address, a name or a text (RFC 9838 §4.2).
+    #[error("groups have numbers here: the member must name its group by a key ID of four octets")]
+    GroupName,
     /// The policy's identity patterns do not name the member.
     #[error("the identity is not authorised for the group")]
     Identity,
@@ -172,6 +177,9 @@ pub enum RefusalCause {
     /// The group does not accept the algorithms that protect the registration.
     #[error("the group does not accept the algorithms that protect the registration")]
     Proposal,
+    /// The member speaks G-IKEv2 to a group of GDOI only, or GDOI to a group without it.
+    #[error("the group does not admit the member's protocol; see registration.gdoi")]
+    Protocol,
     /// The member cannot use the group's algorithms.
     #[error("the member does not support the group's algorithms")]
     Capabilities,
@@ -185,6 +193,12 @@ pub enum RefusalCause {
     /// (RFC 9838 §4.4.2).
     #[error("the group sends rekeys by unicast, which third-party members cannot be told")]
     RekeyTransport,
+    /// A security association protects more than one pair of selectors can say, and the member is a third party's (RFC 9838
+    /// §4.4.2).
+    #[error(
+        "a security association has several Permit rules or port ranges, which third-party members cannot be told"
+    )]
+    Rules,
     /// The group has no keys yet.
     #[error("the group has no keys yet")]
     NoKeys,
@@ -212,14 +226,17 @@ impl RefusalCause {
     gikev2::labels! {
         code {
             Self::Group => "group_not_found",
+            Self::GroupName => "group_name",
             Self::Identity => "identity",
             Self::Address => "address",
             Self::Evicted => "evicted",
             Self::Proposal => "proposal",
+            Self::Protocol => "protocol",
             Self::Capabilities => "capabilities",
             Self::Encapsulation => "encapsulation",
             Self::AntiReplay => "anti_replay",
             Self::RekeyTransport => "rekey_transport",
+            Self::Rules => "rules",
             Self::NoKeys => "no_keys",
             Self::TooOften => "too_often",
             Self::NoQuorum => "no_quorum",

@@ -10,7 +10,7 @@ use gdoi::wire::{
     GroupPolicy, KekKeys, KekPolicy, KeyDownload, TekKeys, TekPolicy,
 };
 use gikev2::Secret;
-use gikev2::wire::TrafficSelector;
+use gikev2::wire::{RekeySpi, TrafficSelector};
 
 use crate::group_policy::{self, KeyOfGroup, PORT, seconds_up, short_seconds};
 use crate::keying_material;
@@ -42,15 +42,35 @@ fn form(policy: &GdoiPolicy) -> SignatureForm {
     }
 }
 
+fn transform(encryption: EspEncryption) -> EspTransform {
+    use AesKeyLength::{Aes128, Aes256};
+    use HashAlgorithm::{Sha1, Sha256};
+    match encryption {
+        // No policy has the second: GDOI has no word for it.
+        EspEncryption::Aes256Gcm | EspEncryption::ChaCha20Poly1305 => EspTransform::AesGcm(Aes256),
+        EspEncryption::Aes128Gcm => EspTransform::AesGcm(Aes128),
+        EspEncryption::Aes256CbcSha256 => EspTransform::AesCbc(Aes256, Sha256),
+        EspEncryption::Aes128CbcSha256 => EspTransform::AesCbc(Aes128, Sha256),
+        EspEncryption::Aes256CbcSha1 => EspTransform::AesCbc(Aes256, Sha1),
+        EspEncryption::Aes128CbcSha1 => EspTransform::AesCbc(Aes128, Sha1),
+    }
+}
+
 /// The key that signs rekeys under `policy`; `None` when it is no RSA key.
 pub fn signer(key: &signing_key::SigningKey, policy: &GdoiPolicy) -> Option<SigningKey> {
     SigningKey::from_der(key.private_key.as_bytes(), form(policy)).ok()
 }
 
+/// The SPI of the KEK that goes with a Rekey SA. It is another one: by multicast routers also hear what G-IKEv2 sends, and
+/// must not take that for a message under their KEK.
+pub fn kek_spi(spi: RekeySaSpi) -> RekeySpi {
+    RekeySpi(spi.0.map(|octet| !octet))
+}
+
 /// The KEK that goes with a Rekey SA, if it has one.
 pub fn kek(spi: RekeySaSpi, material: &SecretBytes) -> Option<Kek> {
     let octets = keying_material::keks(material).next()?;
-    Kek::new(spi.into(), &Secret::from_slice(octets))
+    Kek::new(kek_spi(spi), &Secret::from_slice(octets))
 }
 
 impl Told {
@@ -74,7 +94,7 @@ impl Told {
             // After a fail-over it is another one.
             source: Endpoint::single(policy_terms::unspecified(family), PORT),
             destination: Endpoint::single(address, port),
-            spi: spi.into(),
+            spi: kek_spi(spi),
             key_length: AesKeyLength::Aes256,
             lifetime_seconds: seconds_up(ends.millis_since(time)),
             signature_hash: signer.form().hash,
@@ -83,7 +103,7 @@ impl Told {
             ignored: Vec::new(),
         });
         self.keys.kek = Some(KekKeys {
-            spi: spi.into(),
+            spi: kek_spi(spi),
             iv_and_key: Secret::from_slice(keying_material::keks(material).next()?),
             signature_key: Some(signing_key.public_key.clone()),
         });
@@ -100,16 +120,13 @@ impl Told {
                 .filter(|port| *port == selector.ports.end)
                 .unwrap_or(0),
         };
+        let transform = transform(policy.encryption);
         self.policy.teks.push(TekPolicy {
             spi: entry.key.spi.into(),
             protocol: source.protocol,
             source: endpoint(&source),
             destination: endpoint(&destination),
-            transform: EspTransform::AesGcm(match policy.encryption {
-                EspEncryption::Aes128Gcm => AesKeyLength::Aes128,
-                // No policy has the other one: GDOI has no word for it.
-                EspEncryption::Aes256Gcm | EspEncryption::ChaCha20Poly1305 => AesKeyLength::Aes256,
-            }),
+            transform,
             encapsulation: Encapsulation::Tunnel,
             address_preservation: AddressPreservation::Both,
             direction: match direction {
@@ -119,10 +136,13 @@ impl Told {
             lifetime_seconds: seconds_up(entry.key.gone().millis_since(time)),
             lifetime_kilobytes: None,
         });
+        let material = entry.key.keying_material.as_bytes();
+        let (length, _) = transform.key_lengths();
+        let (encryption, integrity) = material.split_at(length.min(material.len()));
         self.keys.teks.push(TekKeys {
             spi: entry.key.spi.into(),
-            encryption: entry.key.keying_material.to_secret(),
-            integrity: None,
+            encryption: Secret::from_slice(encryption),
+            integrity: (!integrity.is_empty()).then(|| Secret::from_slice(integrity)),
         });
     }
 

@@ -15,6 +15,9 @@ const CERTIFICATE_END: u8 = 201;
 /// The same for a member that speaks GDOI.
 const GDOI: u8 = 202;
 
+/// The same for one that does not, but has what it takes.
+const ABLE_TO_SPEAK_GDOI: u8 = 203;
+
 /// A proven IKE identity: type and octets, compared exactly. An FQDN is kept in lower case.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MemberIdentity {
@@ -120,6 +123,21 @@ impl MemberIdentity {
             octets: Vec::new(),
             text: String::new(),
         }
+    }
+
+    /// Not a name, but the word that a member could have registered by GDOI before, and so may know the KEK.
+    pub(crate) fn able_to_speak_gdoi() -> Self {
+        Self {
+            id_type: ABLE_TO_SPEAK_GDOI,
+            ..Self::gdoi()
+        }
+    }
+
+    /// What is kept beside this identity of the certificate that proved it: its other names, and its end.
+    pub(crate) fn others_of(&self, certificate: Option<&PeerCertificate>) -> Vec<Self> {
+        let names = certificate.into_iter().flat_map(Self::all_of);
+        let end = certificate.map(|it| Self::certificate_end(it.not_after()));
+        names.filter(|name| name != self).chain(end).collect()
     }
 
     /// Whether it is [`Self::gdoi`].

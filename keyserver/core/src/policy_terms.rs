@@ -23,6 +23,13 @@ pub fn data_transforms(encryption: EspEncryption) -> [Transform; 2] {
         EspEncryption::ChaCha20Poly1305 => {
             Transform::encryption(EncryptionId::CHACHA20_POLY1305, None)
         }
+        // Groups that have these send nothing by G-IKEv2, and no member would take it.
+        EspEncryption::Aes256CbcSha256 | EspEncryption::Aes256CbcSha1 => {
+            Transform::encryption(EncryptionId::AES_CBC, Some(256))
+        }
+        EspEncryption::Aes128CbcSha256 | EspEncryption::Aes128CbcSha1 => {
+            Transform::encryption(EncryptionId::AES_CBC, Some(128))
+        }
     };
     [
         cipher,
@@ -55,6 +62,18 @@ pub fn selectors(
         side(&mut permits.iter().map(|rule| &rule.source)),
         side(&mut permits.iter().map(|rule| &rule.destination)),
     )
+}
+
+/// Whether [`selectors`] cover no more than the Permit rules. A member that knows nothing else encrypts all that they cover, and
+/// the others drop what no rule names.
+pub fn has_exact_selectors(policy: &SecurityAssociationPolicy) -> bool {
+    [4, 6].into_iter().all(|family| {
+        let mut permits = (policy.rules.iter())
+            .filter(|rule| rule.action == Action::Permit && family_of(&rule.source) == family);
+        let one_range =
+            |rule: &Rule| rule.source_ports.len() <= 1 && rule.destination_ports.len() <= 1;
+        permits.next().is_none_or(one_range) && permits.next().is_none()
+    })
 }
 
 /// The complete ordered list of what members encrypt and leave unencrypted. A policy that was never put in force with these

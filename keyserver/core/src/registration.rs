@@ -2,13 +2,13 @@
 
 use std::net::IpAddr;
 
-use crds::identity::IdentityKind;
+use crds::identity::{IdentityKind, IdentityPattern};
 use crds::policy::{
     AntiReplay, Encapsulation, EspEncryption, GroupPolicy, RekeyTransport, SignatureAlgorithm,
 };
 use gikev2::crypto::PeerCertificate;
 use gikev2::responder::{Grant, GrantKeys, Refusal, RegistrationRequest, RekeyKey, RekeyKeyGrant};
-use gikev2::wire::{Proposal, ProtocolId, Transform};
+use gikev2::wire::{Identification, Proposal, ProtocolId, Transform};
 
 use crate::audit::RefusalCause;
 use crate::group_policy::{self, GroupWide};
@@ -34,6 +34,9 @@ pub fn authorise(
         request.certificate.as_ref(),
         request.remote.ip(),
     )?;
+    if group.policy.registration.is_gdoi_only() {
+        return Err(RefusalCause::Protocol);
+    }
     let accepted = &group.policy.registration.proposals;
     if !accepted
         .iter()
@@ -56,16 +59,38 @@ pub fn authorise(
     Ok(())
 }
 
-/// The same for a member that speaks GDOI, and proved its identity with a pre-shared key.
+/// The same for a member that speaks GDOI.
 pub fn authorise_gdoi(
     group: &Group,
     identity: &MemberIdentity,
+    certificate: Option<&PeerCertificate>,
     address: IpAddr,
 ) -> Result<(), RefusalCause> {
     if group.policy.registration.gdoi.is_none() {
-        return Err(RefusalCause::Proposal);
+        return Err(RefusalCause::Protocol);
     }
-    admits(group, identity, None, address)
+    admits(group, identity, certificate, address)
+}
+
+/// Whether what a member has proven itself with would also serve for GDOI in this group.
+pub fn could_speak_gdoi(
+    group: &Group,
+    identity: &MemberIdentity,
+    certificate: Option<&PeerCertificate>,
+) -> bool {
+    group.policy.registration.gdoi.is_some()
+        && match certificate {
+            Some(certificate) => certificate.public_key().is_rsa(),
+            None => identity.kind() == Some(IdentityKind::Address),
+        }
+}
+
+/// Why no group is found by what a member says.
+pub fn unknown(group: &Identification) -> RefusalCause {
+    match group.group_id() {
+        Some(_) => RefusalCause::Group,
+        None => RefusalCause::GroupName,
+    }
 }
 
 /// Whether the group's policy names a member that registers from `address`, and it was not evicted.
@@ -76,10 +101,16 @@ fn admits(
     address: IpAddr,
 ) -> Result<(), RefusalCause> {
     let authorization = &group.policy.authorization;
+    // Routers with a pre-shared key are admitted by any address. A certificate with an address must not get in by that.
+    let for_keys = |pattern: &IdentityPattern| {
+        group.policy.registration.gdoi.is_some()
+            && (pattern.kind, pattern.value.as_str()) == (IdentityKind::Address, "*")
+    };
     let named = |kind| {
         authorization
             .identities
             .iter()
+            .filter(|pattern| certificate.is_none() || !for_keys(pattern))
             .any(|pattern| pattern.matches(kind, identity.value()))
     };
     // Key servers of several groups may take certificates for one of them and pre-shared keys for another.
@@ -111,11 +142,13 @@ fn admits(
 /// What the member hears.
 pub fn refusal(cause: RefusalCause) -> Refusal {
     match cause {
-        RefusalCause::Group => Refusal::InvalidGroupId,
+        RefusalCause::Group | RefusalCause::GroupName => Refusal::InvalidGroupId,
         RefusalCause::Identity | RefusalCause::Address | RefusalCause::Evicted => {
             Refusal::AuthorizationFailed
         }
         RefusalCause::Proposal
+        | RefusalCause::Protocol
+        | RefusalCause::Rules
         | RefusalCause::Capabilities
         | RefusalCause::Encapsulation
         | RefusalCause::AntiReplay
@@ -223,6 +256,10 @@ fn can_be_told(policy: &GroupPolicy) -> Result<(), RefusalCause> {
     }
     if associations.any(|it| matches!(it.anti_replay, AntiReplay::TimeBased { .. })) {
         return Err(RefusalCause::AntiReplay);
+    }
+    let mut associations = policy.security_associations.iter();
+    if !associations.all(policy_terms::has_exact_selectors) {
+        return Err(RefusalCause::Rules);
     }
     match policy.rekey.transport {
         RekeyTransport::Multicast { .. } => Ok(()),

@@ -96,13 +96,15 @@ impl AuditLog {
                 registration_id,
                 remote,
                 sender_ids,
+                gdoi,
             } => {
                 self.registered(now, &remote, RegistrationResult::Granted, |span| {
                     span.set("getvpn.group", group.clone());
                     span.set("getvpn.identity", identity.clone());
                     span.set("getvpn.registration", format!("{registration_id:016x}"));
                 });
-                tell!(message, group, identity, registration = format!("{registration_id:016x}"), %remote, ?sender_ids);
+                let protocol = gdoi.then_some("GDOI");
+                tell!(message, group, identity, registration = format!("{registration_id:016x}"), %remote, ?sender_ids, protocol);
             }
             AuditEvent::RegisteredWithoutQuorum {
                 group,

@@ -151,7 +151,7 @@ impl Runner {
     pub fn new(
         config: &Config,
         responder: gikev2::responder::Config,
-        routers: Option<Box<dyn gdoi::responder::PreSharedKeys>>,
+        routers: crate::ike::Routers,
         sockets: Sockets,
         metrics: Metrics,
     ) -> Self {
@@ -165,9 +165,7 @@ impl Runner {
             responder,
         };
         let mut core = KeyServer::new(own, State::new(), now, unix_ms(), &mut KernelEntropy);
-        if let Some(keys) = routers {
-            core.serve_gdoi(keys);
-        }
+        routers.hand_to(&mut core);
         Self {
             core,
             sockets,
@@ -243,9 +241,7 @@ impl Runner {
                 Some(question) = questions.recv() => question(&mut self, &links),
                 Some(credentials) = renewed.recv() => {
                     self.core.handle_credentials(credentials.members);
-                    if let Some(keys) = credentials.routers {
-                        self.core.serve_gdoi(keys);
-                    }
+                    credentials.routers.hand_to(&mut self.core);
                 }
                 // Before datagrams, of which there may be more than can be handled.
                 _ = observation.tick() => {

@@ -1,5 +1,8 @@
 //! The real program and a member that speaks GDOI.
 
+#[path = "../../../gdoi/tests/all/support/pki.rs"]
+mod pki;
+
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -39,8 +42,7 @@ impl Router {
         Some((buffer, remote))
     }
 
-    async fn register(&self, key: &[u8], group_id: u32, server: SocketAddr) -> Registration {
-        let config = Config::new(Secret::from_slice(key), Identification::group(group_id));
+    async fn register(&self, config: Config, server: SocketAddr) -> Registration {
         let now = runtime::clock::now();
         let mut initiator = Initiator::new(config, self.local, server, now, &mut Kernel);
         loop {
@@ -118,7 +120,8 @@ async fn a_router_gets_the_keys_of_a_group_also_after_a_restart() {
     )
     .expect("written");
     let router = Router::new().await;
-    let registration = router.register(&[14; 32], 7, servers.ike(0)).await;
+    let config = Config::new(Secret::from_slice(&[14; 32]), Identification::group(7));
+    let registration = router.register(config, servers.ike(0)).await;
     let spis = registration.keys.teks.iter();
     let spis: Vec<String> = spis.map(|key| key.spi.to_string()).collect();
     assert_eq!(spis, [status.traffic_keys[0].spi.as_str()]);
@@ -142,5 +145,52 @@ async fn a_router_gets_the_keys_of_a_group_also_after_a_restart() {
         assert!(held.iter().any(|key| key.spi == spis[0].to_string()));
         let log = servers.logged(0, "rekey_delivered").await;
         assert!(log.contains("silent=0"), "{log}");
+    }
+}
+
+#[tokio::test]
+async fn a_router_registers_by_certificate_and_is_shown_as_one_that_speaks_gdoi() {
+    const NAME: &str = "ks-0.keyserver.getvpn";
+    const CENTURY: u64 = 100 * 365 * 86_400;
+    let mut servers = Processes::prepare(1);
+    let (authority, key) = (pki::Authority::new("ours"), pki::rsa_key());
+    let configuration = std::fs::read_to_string(servers.configuration(0)).expect("it is there");
+    let configuration = configuration.replace(
+        "preSharedKeysFile: psk.yaml",
+        "certificate: { chainFile: ike.crt, keyFile: ike.key, trustFile: ca.crt }",
+    );
+    for (path, text) in [
+        (servers.configuration(0), configuration),
+        (
+            servers.home().join("ike.crt"),
+            authority.issue(NAME, &key, CENTURY).pem(),
+        ),
+        (servers.home().join("ike.key"), key.serialize_pem()),
+        (servers.home().join("ca.crt"), authority.0.pem()),
+    ] {
+        std::fs::write(path, text).expect("written");
+    }
+    servers.start(0);
+    servers.ready(0).await;
+    let client = servers.client(&[0]);
+    client.put_group(&open_policy()).await.expect("accepted");
+    keyed(&client, "voice").await;
+
+    let own = authority.credentials("r-1.example", CENTURY);
+    let mut config = Config::with_certificate(own, pki::NOW, Identification::group(7));
+    config.key_server_identities = vec![Identification::fqdn(NAME)];
+    Router::new().await.register(config, servers.ike(0)).await;
+    let members = client.members("voice").await.expect("a list");
+    assert_eq!(
+        (members[0].identity.as_str(), members[0].gdoi),
+        ("FQDN:r-1.example", true)
+    );
+    let log = servers.logged(0, "member registered").await;
+    assert!(log.contains("GDOI"), "{log}");
+    let deadline = runtime::clock::now() + PATIENCE;
+    let figure = "getvpn_keyserver_gdoi_members{group=\"voice\"} 1\n";
+    while !servers.get(0, "/metrics").contains(figure) {
+        assert!(runtime::clock::now() < deadline, "no {figure}");
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 }

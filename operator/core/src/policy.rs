@@ -124,6 +124,8 @@ pub struct Summary {
     pub implicit_rules: usize,
     /// Short name of this version of the policy.
     pub revision: String,
+    /// What its security loses by admitting GDOI.
+    pub gdoi_losses: Vec<&'static str>,
 }
 
 /// Sums a policy up.
@@ -142,6 +144,7 @@ pub fn summary(policy: &GroupPolicy) -> Summary {
             .filter(|rule| rule.name.starts_with(IMPLICIT_PREFIX))
             .count(),
         revision: revision(policy),
+        gdoi_losses: policy.gdoi_losses(),
     }
 }
 
@@ -258,6 +261,10 @@ fn security_association(
             Encryption::Aes256Gcm => EspEncryption::Aes256Gcm,
             Encryption::Aes128Gcm => EspEncryption::Aes128Gcm,
             Encryption::ChaCha20Poly1305 => EspEncryption::ChaCha20Poly1305,
+            Encryption::Aes256CbcSha256 => EspEncryption::Aes256CbcSha256,
+            Encryption::Aes128CbcSha256 => EspEncryption::Aes128CbcSha256,
+            Encryption::Aes256CbcSha1 => EspEncryption::Aes256CbcSha1,
+            Encryption::Aes128CbcSha1 => EspEncryption::Aes128CbcSha1,
         },
         lifetime_ms: u64::from(milliseconds("lifetimeSeconds", seconds)?),
         lifetime_kilobytes: u64::try_from(kilobytes).map_err(|_| BuildError::Number {

@@ -312,11 +312,17 @@ spec:
                     type: string
                   encryption:
                     default: AES256GCM
-                    description: "Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. CBC is refused."
+                    description: |-
+                      Cipher: `AES256GCM`, `AES128GCM` or `ChaCha20Poly1305`. AES-CBC with an HMAC, such as `AES256CBC-SHA256`, is only for
+                      groups of routers, whose `registration.gdoi.mode` is 'Only'.
                     enum:
                     - AES256GCM
                     - AES128GCM
                     - ChaCha20Poly1305
+                    - AES256CBC-SHA256
+                    - AES128CBC-SHA256
+                    - AES256CBC-SHA1
+                    - AES128CBC-SHA1
                     - AES256CBC
                     - AES192CBC
                     - AES128CBC
@@ -324,7 +330,8 @@ spec:
                     x-kubernetes-validations:
                     - message: >-
                         may not be a CBC cipher; must be 'AES256GCM', 'AES128GCM' or
-                        'ChaCha20Poly1305', which encrypt and authenticate
+                        'ChaCha20Poly1305', which encrypt and authenticate, or in a group of routers only a name with its
+                        HMAC, such as 'AES256CBC-SHA256'
                       rule: "!self.endsWith('CBC')"
                 type: object
             required:

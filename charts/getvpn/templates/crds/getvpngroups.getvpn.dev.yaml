@@ -717,12 +717,14 @@ spec:
                       mode:
                         default: Disabled
                         description: |-
-                          `Disabled`: GDOI is not answered. `Allowed`: members that speak it may join, each with a pre-shared key for its address,
-                          which only key servers outside of Kubernetes can have. The group can then use only what GDOI has words for, and the
-                          condition `Stalled` names what else it asks for.
+                          `Disabled`: GDOI is not answered. `Allowed`: members that speak it may join, each with an RSA certificate, or a
+                          pre-shared key for its address, which only key servers outside of Kubernetes can have. The group can then use only what
+                          GDOI has words for, and the condition `Stalled` names what else it asks for. `Only`: the same, and members that speak
+                          G-IKEv2 are refused; such a group may use AES-CBC.
                         enum:
                         - Disabled
                         - Allowed
+                        - Only
                         type: string
                       signatureEncoding:
                         default: DigestInfo
@@ -1149,15 +1151,15 @@ spec:
                 self.authorization.mode == 'Disabled' || self.authorization.mode ==
                 self.authentication.mode
             - fieldPath: .registration.gdoi.mode
-              message: "`registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey'"
-              rule: "!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled' || self.authentication.mode == 'PreSharedKey'"
+              message: "`registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey' or `authentication.certificate.issuer` is 'Secret'"
+              rule: "!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled' || self.authentication.mode == 'PreSharedKey' || (has(self.authentication.certificate) && self.authentication.certificate.issuer == 'Secret')"
           status:
             default:
               observedGeneration: -1
             description: What is. Written by the operator only.
             properties:
               conditions:
-                description: "Ready, KeyServersAvailable, PolicyAccepted, SigningKeyReady, KeysCurrent; and while they hold: Reconciling, Stalled, Paused, MembersAhead, PodsLeftBehind."
+                description: "Ready, KeyServersAvailable, PolicyAccepted, SigningKeyReady, KeysCurrent; and while they hold: Reconciling, Stalled, Paused, MembersAhead, PodsLeftBehind, SecurityReduced."
                 items:
                   properties:
                     lastTransitionTime:

@@ -199,6 +199,23 @@ fn a_group_that_admits_routers_says_only_what_they_understand() {
 }
 
 #[test]
+fn cbc_is_for_groups_that_admit_nothing_but_gdoi() {
+    let mut policy = policy();
+    policy.prestaged_keys = 0;
+    policy.security_associations[0].encapsulation = Encapsulation::Raw;
+    policy.security_associations[0].encryption = EspEncryption::Aes256CbcSha1;
+    for gdoi in [None, Some(GdoiPolicy::default())] {
+        policy.registration.gdoi = gdoi;
+        let refused = complaint(|it| *it = policy.clone());
+        assert!(refused.contains("mode to Only"), "{refused}");
+    }
+    policy.registration.proposals.clear();
+    assert_eq!(policy.validate(), Ok(()));
+    let refused = complaint(|it| it.registration.proposals.clear());
+    assert!(refused.contains("0 proposals"), "{refused}");
+}
+
+#[test]
 fn a_policy_without_gdoi_does_not_mention_it() {
     let text = serde_json::to_string(&policy()).expect("JSON");
     assert!(!text.contains("gdoi"), "{text}");

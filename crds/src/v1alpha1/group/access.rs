@@ -232,9 +232,10 @@ pub struct Registration {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct Gdoi {
-    /// `Disabled`: GDOI is not answered. `Allowed`: members that speak it may join, each with a pre-shared key for its address,
-    /// which only key servers outside of Kubernetes can have. The group can then use only what GDOI has words for, and the
-    /// condition `Stalled` names what else it asks for.
+    /// `Disabled`: GDOI is not answered. `Allowed`: members that speak it may join, each with an RSA certificate, or a
+    /// pre-shared key for its address, which only key servers outside of Kubernetes can have. The group can then use only what
+    /// GDOI has words for, and the condition `Stalled` names what else it asks for. `Only`: the same, and members that speak
+    /// G-IKEv2 are refused; such a group may use AES-CBC.
     #[serde(default)]
     pub mode: GdoiMode,
     /// Hash of the signatures of rekeys: `SHA256`, or `SHA1` for routers that have no other.
@@ -258,6 +259,8 @@ pub enum GdoiMode {
     Disabled,
     /// They may join.
     Allowed,
+    /// They may join, and no others.
+    Only,
 }
 
 /// Whether members that speak GDOI acknowledge rekeys.

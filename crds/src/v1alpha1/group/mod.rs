@@ -107,8 +107,8 @@ pub use status::*;
         .message("`authorization.mode` must be 'Disabled' or equal to `authentication.mode`")
         .field_path(".authorization.mode"),
     // C60
-    validation = Rule::new("!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled' || self.authentication.mode == 'PreSharedKey'")
-        .message("`registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey'")
+    validation = Rule::new("!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled' || self.authentication.mode == 'PreSharedKey' || (has(self.authentication.certificate) && self.authentication.certificate.issuer == 'Secret')")
+        .message("`registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey' or `authentication.certificate.issuer` is 'Secret'")
         .field_path(".registration.gdoi.mode"),
 )]
 pub struct GetVpnGroupSpec {

@@ -21,7 +21,7 @@ use crate::log_time::LogTime;
 use crate::rekey::schedule::{self, Need};
 use crate::state::State;
 use crate::state::command::{
-    Excluded, Expectation, NewAssociation, NewRekeySa, Rekey, RekeyReason,
+    Excluded, Expectation, NewAssociation, NewRekeySa, Rekey, RekeyDatagrams, RekeyReason,
 };
 use crate::state::group::Group;
 use crate::state::key_tree::TreeUpdate;
@@ -58,6 +58,8 @@ pub enum Change {
     },
     /// A new key encryption key.
     KeyEncryptionKey,
+    /// The same, and GDOI's is deleted instead of replaced: a member that is gone may know it.
+    KeyEncryptionKeyWithoutGdoi,
     /// The exclusion of a member, whatever its registration is by then.
     Evict {
         identity: MemberIdentity,
@@ -94,9 +96,18 @@ impl Planner<'_> {
             None => return Ok(None),
         };
         let associations = group.associations_after(&rekey);
-        if group.rekey_sa.is_some() {
-            let mut message = message::build(self, group, &associations, &rekey)?;
-            let push = gdoi::build(self, group, &associations, &rekey, entropy)?;
+        if let Some(carrier) = &group.rekey_sa {
+            let mut message = if group.policy.registration.is_gdoi_only() {
+                RekeyDatagrams {
+                    spi: carrier.spi,
+                    message_id: carrier.next_message_id,
+                    datagrams: Vec::new(),
+                }
+            } else {
+                message::build(self, group, &associations, &rekey)?
+            };
+            let shuts_out = *change == Change::KeyEncryptionKeyWithoutGdoi;
+            let push = gdoi::build(self, group, &associations, &rekey, shuts_out, entropy)?;
             message.datagrams.extend(push);
             rekey.message = Some(message);
         }
@@ -136,7 +147,9 @@ impl Planner<'_> {
                     return Ok(None);
                 }
             }
-            Change::Due(Need::KeyEncryptionKey) | Change::KeyEncryptionKey => {
+            Change::Due(Need::KeyEncryptionKey)
+            | Change::KeyEncryptionKey
+            | Change::KeyEncryptionKeyWithoutGdoi => {
                 self.replace_rekey_sa(group, &[], &mut rekey, entropy)?;
             }
             // Every message tells of it.
@@ -317,8 +330,13 @@ impl Planner<'_> {
         entropy: &mut dyn Entropy,
     ) -> Result<(), PlanError> {
         rekey.policy = Some(Box::new(new.clone()));
-        if new.sender_id_bits != group.policy.sender_id_bits {
-            // The IVs of old and new members would overlap under one key.
+        let old = &group.policy;
+        // The IVs of old and new members would overlap under one key; only a registration gives Sender-IDs; and members that
+        // speak G-IKEv2 have to leave a group that is for routers from now on.
+        if new.sender_id_bits != old.sender_id_bits
+            || new.needs_sender_ids() != old.needs_sender_ids()
+            || new.registration.is_gdoi_only() != old.registration.is_gdoi_only()
+        {
             rekey.reason = RekeyReason::Epoch;
             return self.begin_epoch(group, new, rekey, entropy);
         }
@@ -437,9 +455,9 @@ const fn reason_of(change: &Change) -> RekeyReason {
         Change::Due(Need::Epoch) => RekeyReason::Epoch,
         Change::Due(Need::TrafficKeys) => RekeyReason::TrafficKey,
         Change::Due(Need::TrafficKeyVolume) => RekeyReason::TrafficKeyVolume,
-        Change::Due(Need::KeyEncryptionKey) | Change::KeyEncryptionKey => {
-            RekeyReason::KeyEncryptionKey
-        }
+        Change::Due(Need::KeyEncryptionKey)
+        | Change::KeyEncryptionKey
+        | Change::KeyEncryptionKeyWithoutGdoi => RekeyReason::KeyEncryptionKey,
         Change::Policy(_) => RekeyReason::Policy,
         Change::Trigger { replace: false } | Change::Time { .. } => RekeyReason::Triggered,
         Change::Trigger { replace: true } => RekeyReason::Replaced,

@@ -14,7 +14,22 @@ use crate::state::State;
 impl KeyServer {
     /// Lets the IKE end follow the policies in force.
     pub(super) fn follow_policies(&mut self) {
-        self.responder.set_admission(admission(&self.state));
+        let admission = admission(&self.state);
+        if let Some(gdoi) = &mut self.gdoi {
+            gdoi.responder.set_limits(gdoi_limits(&admission));
+        }
+        self.responder.set_admission(admission);
+    }
+}
+
+/// The same limits for GDOI, whose registrations are counted apart.
+fn gdoi_limits(admission: &Admission) -> gdoi::responder::Limits {
+    let all = gdoi::responder::Limits::default();
+    let share = |places: usize| places * usize::from(admission.threshold_percent) / 100;
+    gdoi::responder::Limits {
+        half_open: share(all.half_open).min(admission.registrations),
+        associations: share(all.associations),
+        ..all
     }
 }
 

@@ -97,7 +97,9 @@ impl KeyServer {
             let members = registration_ids.iter();
             let members = members.filter_map(|id| state.and_then(|group| group.members.get(*id)));
             let mut told = Vec::new();
+            let mut knows_gdoi_kek = false;
             for member in members {
+                knows_gdoi_kek |= member.may_know_gdoi_kek();
                 told.push(Excluded::from(member));
                 self.audit.push_back(AuditEvent::CertificateEnded {
                     group: group.clone(),
@@ -113,12 +115,19 @@ impl KeyServer {
             let work = self.work.entry(group_id).or_default();
             work.expiring = Some(key);
             work.expired.extend(told);
+            work.expired_knows_gdoi_kek |= knows_gdoi_kek;
         }
     }
 
     /// The members are out of the table: now keys are made that they do not get.
     pub(super) fn replace_keys_of_expired(&mut self, group_id: u32) {
-        for change in [Change::KeyEncryptionKey, Change::Trigger { replace: true }] {
+        let work = self.work.entry(group_id).or_default();
+        let first = if std::mem::take(&mut work.expired_knows_gdoi_kek) {
+            Change::KeyEncryptionKeyWithoutGdoi
+        } else {
+            Change::KeyEncryptionKey
+        };
+        for change in [first, Change::Trigger { replace: true }] {
             let wanted = Wanted {
                 change,
                 ticket: None,

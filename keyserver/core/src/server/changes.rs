@@ -43,6 +43,8 @@ pub(super) struct GroupWork {
     pub(super) expiring: Option<CommandKey>,
     /// Those members, until the key encryption key is replaced: they are told by that rekey.
     pub(super) expired: Vec<Excluded>,
+    /// Whether one of them may know the KEK of GDOI.
+    pub(super) expired_knows_gdoi_kek: bool,
 }
 
 /// A change an administrator asked for.

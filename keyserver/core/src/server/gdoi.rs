@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use gdoi::phase1::Credentials;
 use gdoi::push::acknowledgement;
 use gdoi::responder::{
     Config, Event, PreSharedKeys, RegistrationHandle, RegistrationRequest, Responder,
@@ -14,6 +15,7 @@ use gdoi::responder::{
 use gdoi::wire::{ExchangeType, Header, KeyDownload, NotifyType, SenderIds, is_message};
 use gikev2::Entropy;
 use gikev2::exchange::datagram::without_marker;
+use gikev2::wire::Identification;
 
 use super::{KeyServer, Role};
 use crate::audit::{AuditEvent, RefusalCause};
@@ -24,7 +26,9 @@ use crate::outcome::Outcome;
 use crate::registration;
 use crate::secret::SecretBytes;
 use crate::state::command::{Action, CommandKey, Register};
+use crate::state::group::Group;
 use crate::state::key_tree::JOIN_ENTROPY_OCTETS;
+use crate::state::membership::Member;
 
 /// The end of members that speak GDOI.
 pub(super) struct Gdoi {
@@ -57,6 +61,14 @@ impl KeyServer {
             offered: BTreeMap::new(),
             accepted: BTreeMap::new(),
         });
+        self.follow_policies();
+    }
+
+    /// After [`Self::serve_gdoi`]: also serves those with a certificate of these authorities, or with `None` no longer.
+    pub fn set_gdoi_certificate(&mut self, certificate: Option<Credentials>) {
+        if let Some(gdoi) = &mut self.gdoi {
+            gdoi.responder.set_certificate(certificate);
+        }
     }
 
     /// Takes in a datagram of GDOI. Answers `false` when it is something else, or no group admits members that speak it.
@@ -78,9 +90,10 @@ impl KeyServer {
         };
         let header = Header::parse(message);
         if header.is_ok_and(|it| it.exchange == ExchangeType::GROUPKEY_PUSH_ACK) {
-            self.handle_push_acknowledgement(now, message);
+            self.handle_push_acknowledgement(now, remote, message);
             return true;
         }
+        gdoi.responder.set_unix_time(self.unix.read(now) / 1_000);
         gdoi.responder
             .handle_datagram(now, local, remote, datagram, entropy);
         self.handle_gdoi_events(now, entropy);
@@ -134,31 +147,37 @@ impl KeyServer {
         request: Box<RegistrationRequest>,
         entropy: &mut dyn Entropy,
     ) {
-        let identity = MemberIdentity::new(&request.identity, None);
+        let certificate = request.certificate.as_ref();
+        let identity = MemberIdentity::new(&request.identity, certificate.map(|it| it.subject()));
         let known = request
             .group
             .group_id()
             .and_then(|id| self.state.group(id).map(|group| (id, group)));
-        let told = known
-            .ok_or(RefusalCause::Group)
-            .and_then(|(group_id, group)| {
-                registration::authorise_gdoi(group, &identity, request.remote.ip())?;
-                self.hold_to_pace(now, group_id, &identity)?;
-                if self.role == Role::NoQuorum {
-                    return Err(RefusalCause::NoQuorum);
-                }
-                let told = gdoi_policy::registration(group, self.group_time(now));
-                Ok((
-                    group_id,
-                    group.generation,
-                    told.ok_or(RefusalCause::NoKeys)?,
-                ))
-            });
-        let group_id = request.group.group_id();
+        let told =
+            known
+                .ok_or(registration::unknown(&request.group))
+                .and_then(|(group_id, group)| {
+                    registration::authorise_gdoi(
+                        group,
+                        &identity,
+                        certificate,
+                        request.remote.ip(),
+                    )?;
+                    self.hold_to_pace(now, group_id, &identity)?;
+                    if self.role == Role::NoQuorum {
+                        return Err(RefusalCause::NoQuorum);
+                    }
+                    let told = gdoi_policy::registration(group, self.group_time(now));
+                    Ok((
+                        group_id,
+                        group.generation,
+                        told.ok_or(RefusalCause::NoKeys)?,
+                    ))
+                });
         let (group_id, generation, told) = match told {
             Ok(told) => told,
             Err(cause) => {
-                let refused = (group_id, &identity, request.remote);
+                let refused = (&request.group, &identity, request.remote);
                 return self.refuse_gdoi(handle, refused, cause, entropy);
             }
         };
@@ -185,13 +204,26 @@ impl KeyServer {
         sender_ids: u16,
         entropy: &mut dyn Entropy,
     ) {
+        // A member may collect offers and accept them together: what counts against it has to be looked at again.
+        let mut under_way = self.gdoi.iter().flat_map(|gdoi| gdoi.accepted.values());
+        let twice = under_way
+            .any(|(_, it)| it.group_id == offered.group_id && it.identity == offered.identity);
+        let paced = self.hold_to_pace(now, offered.group_id, &offered.identity);
+        if twice || paced.is_err() {
+            let request = &offered.request;
+            let refused = (&request.group, &offered.identity, request.remote);
+            return self.refuse_gdoi(handle, refused, RefusalCause::TooOften, entropy);
+        }
         let group = self.state.group(offered.group_id);
         let gdoi = group.and_then(|group| group.policy.registration.gdoi);
+        let counts = group.is_none_or(|group| group.policy.needs_sender_ids());
+        let mut other_names = (offered.identity).others_of(offered.request.certificate.as_ref());
+        other_names.push(MemberIdentity::gdoi());
         let register = Register {
             group_id: offered.group_id,
             identity: offered.identity.clone(),
-            other_names: vec![MemberIdentity::gdoi()],
-            sender_ids: sender_ids.into(),
+            other_names,
+            sender_ids: if counts { sender_ids.into() } else { 0 },
             local: offered.request.local,
             remote: offered.request.remote,
             acknowledges: gdoi.is_some_and(|gdoi| gdoi.acknowledgements),
@@ -235,11 +267,11 @@ impl KeyServer {
         let (group, member) = match granted {
             Ok(granted) => granted,
             Err(cause) => {
-                let refused = (Some(offered.group_id), &offered.identity, remote);
+                let refused = (&offered.request.group, &offered.identity, remote);
                 return self.refuse_gdoi(handle, refused, cause, entropy);
             }
         };
-        offered.keys.sender_ids = Some(SenderIds {
+        offered.keys.sender_ids = group.policy.needs_sender_ids().then(|| SenderIds {
             bits: group.policy.sender_id_bits,
             values: member.sender_ids.clone(),
         });
@@ -250,6 +282,7 @@ impl KeyServer {
             registration_id: member.registration_id,
             remote,
             sender_ids: member.sender_ids.clone(),
+            gdoi: true,
         };
         if let Some(gdoi) = &mut self.gdoi
             && gdoi.responder.deliver(handle, &offered.keys, last).is_ok()
@@ -261,26 +294,26 @@ impl KeyServer {
     fn refuse_gdoi(
         &mut self,
         handle: RegistrationHandle,
-        (group_id, identity, remote): (Option<u32>, &MemberIdentity, SocketAddr),
+        (group, identity, remote): (&Identification, &MemberIdentity, SocketAddr),
         cause: RefusalCause,
         entropy: &mut dyn Entropy,
     ) {
         // Elsewhere, or later, there may be another answer: members go on to the next key server when they hear nothing.
         let notification = match cause {
-            RefusalCause::Group => Some(NotifyType::INVALID_ID_INFORMATION),
+            RefusalCause::Group | RefusalCause::GroupName => {
+                Some(NotifyType::INVALID_ID_INFORMATION)
+            }
             RefusalCause::Identity | RefusalCause::Address | RefusalCause::Evicted => {
                 Some(NotifyType::AUTHENTICATION_FAILED)
             }
-            RefusalCause::Proposal | RefusalCause::Capabilities => {
-                Some(NotifyType::NO_PROPOSAL_CHOSEN)
-            }
+            RefusalCause::Protocol => Some(NotifyType::NO_PROPOSAL_CHOSEN),
             _ => None,
         };
         if let Some(gdoi) = &mut self.gdoi {
             let _stale = gdoi.responder.refuse(handle, notification, entropy);
         }
         self.audit.push_back(AuditEvent::Refused {
-            group: group_id.map_or_else(String::new, |id| self.group_name(id)),
+            group: self.asked_for(group),
             identity: identity.to_string(),
             remote,
             cause,
@@ -288,17 +321,16 @@ impl KeyServer {
     }
 
     /// Takes in an acknowledgement (RFC 8263). Whoever has the KEK can make one in the name of any member.
-    fn handle_push_acknowledgement(&mut self, now: Instant, message: &[u8]) {
+    fn handle_push_acknowledgement(&mut self, now: Instant, remote: SocketAddr, message: &[u8]) {
         let Ok(acknowledgement) = acknowledgement::parse(message) else {
             return;
         };
         let identity = MemberIdentity::new(&acknowledgement.identity, None);
         let found = self.state.groups().iter().find_map(|(group_id, group)| {
             let sent = group.sent.undelivered().find(|sent| {
-                gikev2::wire::RekeySpi::from(sent.message.spi) == acknowledgement.spi
+                gdoi_policy::kek_spi(sent.message.spi) == acknowledgement.spi
                     && sent.message.message_id.checked_add(1) == Some(acknowledgement.sequence)
             })?;
-            let member = group.members.by_identity(&identity)?;
             // The rekey may have replaced its own KEK.
             let mut keks = keying_material::keks(&group.rekey_sa.as_ref()?.keying_material);
             let authentic = keks.any(|octets| {
@@ -306,14 +338,28 @@ impl KeyServer {
                 gdoi::push::Kek::new(acknowledgement.spi, &kek)
                     .is_some_and(|kek| acknowledgement.verify(&kek))
             });
-            (authentic && member.speaks_gdoi() && sent.addresses(member)).then_some((
-                *group_id,
-                sent.number,
-                member.registration_id,
-            ))
+            let member = authentic.then(|| acknowledging(group, &identity, remote))??;
+            sent.addresses(member)
+                .then_some((*group_id, sent.number, member.registration_id))
         });
         if let Some((group_id, number, registration_id)) = found {
             self.note_acknowledgement(now, group_id, number, registration_id);
         }
     }
+}
+
+/// The member that an acknowledgement from `remote` is of. It names its own address, which is not its identity when it has a
+/// certificate or is behind a NAT.
+fn acknowledging<'a>(
+    group: &'a Group,
+    named: &MemberIdentity,
+    remote: SocketAddr,
+) -> Option<&'a Member> {
+    let named = group.members.by_identity(named);
+    let named = named.filter(|member| member.speaks_gdoi());
+    let is_there = |member: &&Member| member.speaks_gdoi() && member.remote == remote;
+    named
+        .filter(is_there)
+        .or_else(|| group.members.iter().filter(is_there).last())
+        .or(named)
 }

@@ -134,7 +134,7 @@ impl KeyServer {
             .group_id()
             .and_then(|id| self.state.group(id).map(|group| (id, group)));
         let decision = match known {
-            None => Err(RefusalCause::Group),
+            None => Err(registration::unknown(&request.group)),
             Some((group_id, group)) => registration::authorise(group, &identity, request)
                 .and_then(|()| self.hold_to_pace(now, group_id, &identity))
                 .map(|()| group_id),
@@ -153,10 +153,7 @@ impl KeyServer {
                 return;
             }
             Err(cause) => {
-                let group = request
-                    .group
-                    .group_id()
-                    .map_or_else(String::new, |id| self.group_name(id));
+                let group = self.asked_for(&request.group);
                 self.refuse(
                     now,
                     handle,
@@ -169,13 +166,16 @@ impl KeyServer {
                 return;
             }
         };
-        let certificate = request.certificate.iter();
-        let names = certificate.clone().flat_map(MemberIdentity::all_of);
-        let end = certificate.map(|it| MemberIdentity::certificate_end(it.not_after()));
+        let certificate = request.certificate.as_ref();
+        let mut other_names = identity.others_of(certificate);
+        let group = self.state.group(group_id);
+        if group.is_some_and(|it| registration::could_speak_gdoi(it, &identity, certificate)) {
+            other_names.push(MemberIdentity::able_to_speak_gdoi());
+        }
         let register = Register {
             group_id,
             identity: identity.clone(),
-            other_names: names.filter(|name| *name != identity).chain(end).collect(),
+            other_names,
             sender_ids: request.sender_ids.map_or(0, |wanted| wanted.max(1)),
             local: request.local,
             remote: request.remote,
@@ -199,6 +199,12 @@ impl KeyServer {
             deadline: now + DECISION_TIME,
         };
         self.registrations.waiting.insert(key, waiting);
+    }
+
+    /// The name of the group that a member asks for, or what it said when there is none.
+    pub(super) fn asked_for(&self, group: &Identification) -> String {
+        let id = group.group_id();
+        id.map_or_else(|| group.to_string(), |id| self.group_name(id))
     }
 
     /// Judges those again that came before their group or its keys.
@@ -257,6 +263,7 @@ impl KeyServer {
                         registration_id,
                         remote: waiting.remote,
                         sender_ids,
+                        gdoi: false,
                     });
                 }
             }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use crds::admin::status::{
-    EvictedIdentity, GroupStatus, LastRekeyStatus, MemberActivity, MemberRow, RekeyCounts,
-    RekeySaStatus, SigningKeyStatus, TrafficKeyState, TrafficKeyStatus,
+    EvictedIdentity, GdoiStatus, GroupStatus, LastRekeyStatus, MemberActivity, MemberRow,
+    RekeyCounts, RekeySaStatus, SigningKeyStatus, TrafficKeyState, TrafficKeyStatus,
 };
 use crds::policy::{GroupPolicy, RekeyTransport};
 use gikev2::crypto::digest::sha256;
@@ -84,6 +84,7 @@ impl KeyServer {
             pseudotime_ms: group.pseudotime_ms(time),
             signing_key: group.signing_key.as_ref().map(signing_key),
             next_signing_key: group.next_signing_key.as_ref().map(signing_key),
+            gdoi: group.policy.registration.gdoi.map(|_| gdoi(group)),
         })
     }
 
@@ -105,6 +106,7 @@ impl KeyServer {
             acknowledges: member.acknowledges,
             activity: activity(group, member),
             version: None,
+            gdoi: member.speaks_gdoi(),
         };
         Some(group.members.iter().map(row).collect())
     }
@@ -179,6 +181,15 @@ impl KeyServer {
             addressed: sent.addressed,
             complete: sent.delivered,
         })
+    }
+}
+
+fn gdoi(group: &Group) -> GdoiStatus {
+    let members = group.members.iter().filter(|member| member.speaks_gdoi());
+    let losses = group.policy.gdoi_losses().into_iter();
+    GdoiStatus {
+        members: u32::try_from(members.count()).unwrap_or(u32::MAX),
+        losses: losses.map(str::to_owned).collect(),
     }
 }
 

@@ -51,6 +51,11 @@ impl Member {
     pub fn speaks_gdoi(&self) -> bool {
         self.other_names.iter().any(MemberIdentity::is_gdoi)
     }
+
+    /// Whether it may know the KEK of GDOI, from which the key tree shuts nobody out.
+    pub fn may_know_gdoi_kek(&self) -> bool {
+        self.speaks_gdoi() || (self.other_names).contains(&MemberIdentity::able_to_speak_gdoi())
+    }
 }
 
 /// The members of one group.

@@ -7,6 +7,7 @@ use crds::policy::{AntiReplay, Encapsulation, GdoiPolicy, GroupPolicy, Signature
 use gdoi::initiator::InitiatorError;
 use gdoi::wire::NotifyType;
 use gikev2::wire::Spi;
+use keyserver_core::audit::RefusalCause;
 use keyserver_core::log_time::LogTime;
 use keyserver_core::server::AdminRequest;
 use keyserver_core::state::command::{Action, Command, CommandKey};
@@ -14,7 +15,7 @@ use keyserver_core::state::command::{Action, Command, CommandKey};
 use crate::world::{GROUP, GROUP_ID, Router, World, multicast};
 
 /// The group of the other tests, as one that admits routers has to be.
-fn policy() -> GroupPolicy {
+pub(crate) fn policy() -> GroupPolicy {
     let mut policy = crate::world::policy();
     policy.registration.gdoi = Some(GdoiPolicy::default());
     policy.prestaged_keys = 0;
@@ -26,7 +27,7 @@ fn policy() -> GroupPolicy {
 }
 
 /// `members` members, and `routers` that speak GDOI.
-fn world(seed: u64, policy: &GroupPolicy, members: u8, routers: u8) -> World {
+pub(crate) fn world(seed: u64, policy: &GroupPolicy, members: u8, routers: u8) -> World {
     let mut world = World::new(3, seed);
     world.put_policy(policy).expect("accepted");
     world.join(members);
@@ -56,7 +57,7 @@ fn assert_same_keys(world: &mut World) {
     }
 }
 
-fn evict(world: &mut World, member: &str) {
+pub(crate) fn evict(world: &mut World, member: &str) {
     let request = AdminRequest::Evict {
         group: GROUP.to_owned(),
         member: member.to_owned(),
@@ -81,6 +82,13 @@ fn routers_get_the_same_keys_as_the_others_and_sender_ids_of_their_own() {
     assert_eq!(BTreeSet::from_iter(&ids).len(), 6, "{ids:?}");
     let rows = world.primary().members(GROUP).expect("the group");
     assert!(rows.iter().any(|row| row.identity == "Address:10.99.1.1"));
+    assert!(
+        rows.iter()
+            .all(|row| row.gdoi == row.identity.starts_with("Address:"))
+    );
+    let status = world.status().gdoi.expect("it admits GDOI");
+    assert_eq!(status.members, 3);
+    assert!(status.losses.iter().any(|loss| loss.contains("quantum")));
 }
 
 #[test]
@@ -98,6 +106,43 @@ fn a_group_that_does_not_say_so_admits_no_router() {
     let refused = Some(NotifyType::NO_PROPOSAL_CHOSEN);
     assert_eq!(world.router(2).refusal, refused);
     assert_eq!(world.status().members, 1);
+    assert_eq!(world.status().gdoi, None);
+}
+
+#[test]
+fn the_limit_of_registrations_under_way_holds_for_routers_too() {
+    let mut policy = policy();
+    policy.registration.request_limit = 2;
+    let mut world = world(206, &policy, 0, 0);
+    for number in 1..=5 {
+        world.add_router(Router::new(number), 0);
+    }
+    world.settle();
+    let registered = |world: &World| {
+        world
+            .routers
+            .values()
+            .map(|it| it.registrations)
+            .sum::<u32>()
+    };
+    assert_eq!(registered(&world), 2);
+    world.advance(Duration::from_secs(15));
+    assert_eq!(registered(&world), 5, "the others repeat their requests");
+}
+
+#[test]
+fn a_group_that_is_not_named_by_its_number_is_refused_with_the_reason() {
+    let mut world = world(207, &policy(), 0, 0);
+    let mut router = Router::new(1);
+    router.group = gikev2::wire::Identification::key_id(b"voice");
+    world.add_router(router, 0);
+    world.settle();
+    let refused = Some(NotifyType::INVALID_ID_INFORMATION);
+    assert_eq!(world.router(1).refusal, refused);
+    assert_eq!(
+        world.last_refusal(),
+        Some(("KeyID:voice", RefusalCause::GroupName))
+    );
 }
 
 #[test]
@@ -179,6 +224,36 @@ fn routers_go_on_when_another_member_is_evicted_or_the_signing_key_changes() {
             .values()
             .all(|router| router.registrations == 1)
     );
+}
+
+#[test]
+fn a_router_that_came_back_by_g_ikev2_reads_nothing_more_once_it_is_evicted() {
+    let mut policy = policy();
+    policy.rekey.transport = multicast();
+    let mut world = world(208, &policy, 1, 2);
+    world.router(2).comes_back = false;
+    let mut member = crate::world::Member::new(2);
+    member.identity = gikev2::wire::Identification::address(world.router(2).ip());
+    world.add(member, 0);
+    world.settle();
+    assert_eq!(world.status().gdoi.expect("it admits GDOI").members, 1);
+    evict(&mut world, "Address:10.99.2.1");
+    world.advance(Duration::from_secs(5));
+    let now = world.now;
+    let current = world.member(1).outbound(now, 1).expect("a usable key");
+    assert!(world.router(1).keys.contains_key(&current));
+    assert!(!world.router(2).keys.contains_key(&current));
+}
+
+#[test]
+fn no_router_keeps_a_key_when_sender_ids_begin_again() {
+    let mut policy = policy();
+    let mut world = world(209, &policy, 1, 1);
+    world.router(1).comes_back = false;
+    policy.sender_id_bits = 16;
+    world.put_policy(&policy).expect("accepted");
+    world.advance(Duration::from_secs(4));
+    assert!(world.router(1).keys.is_empty());
 }
 
 #[test]

@@ -8,6 +8,8 @@ mod eviction;
 mod fail_over;
 mod fragments;
 mod gdoi;
+mod gdoi_certificates;
+mod gdoi_only;
 mod joining;
 mod on_the_wire;
 mod policy_change;

@@ -56,6 +56,39 @@ fn a_member_that_cannot_be_told_how_packets_travel_is_refused() {
 }
 
 #[test]
+fn a_member_that_would_encrypt_more_than_the_rules_say_is_refused() {
+    let mut two = plain();
+    let rules = &mut two.security_associations[0].rules;
+    let mut other = rules[0].clone();
+    (other.name, other.source) = ("other".into(), "192.168.0.0/16".parse().expect("a network"));
+    rules.push(other);
+    assert_eq!(refused(&two, &[]), Some(RefusalCause::Rules));
+    let mut ports = plain();
+    let rule = &mut ports.security_associations[0].rules[0];
+    (rule.protocol, rule.destination_ports) = (Some(6), vec![(80, 90)]);
+    assert_eq!(refused(&ports, &[]), None);
+    ports.security_associations[0].rules[0]
+        .destination_ports
+        .push((443, 443));
+    assert_eq!(refused(&ports, &[]), Some(RefusalCause::Rules));
+}
+
+#[test]
+fn a_member_that_names_its_group_by_a_text_is_refused_with_the_reason() {
+    let mut world = World::new(1, 32);
+    world.put_policy(&plain()).expect("accepted");
+    let mut member = Member::new(1);
+    member.group_name = Some(gikev2::wire::Identification::key_id(b"voice"));
+    world.add(member, 0);
+    world.settle();
+    assert_eq!(world.member(1).refusal, Some(Refusal::InvalidGroupId));
+    assert_eq!(
+        world.last_refusal(),
+        Some(("KeyID:voice", RefusalCause::GroupName))
+    );
+}
+
+#[test]
 fn each_algorithm_of_the_group_must_be_among_those_that_a_member_names_of_its_type() {
     let gcm = |bits| Transform::encryption(EncryptionId::AES_GCM_16, Some(bits));
     let signature =

@@ -51,6 +51,7 @@ mod tests {
             acknowledges: true,
             activity: MemberActivity::Active,
             version: None,
+            gdoi: false,
         };
         (member.to_owned(), row)
     }

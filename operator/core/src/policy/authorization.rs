@@ -28,8 +28,8 @@ pub(super) fn authorization(group: &GetVpnGroup) -> Result<Authorization, BuildE
             patterns(IdentityKind::FqdnByPreSharedKey, &authorization.hostnames)
         }
     };
-    // Routers have no names.
-    if !identities.is_empty() && group.spec.registration.gdoi.mode == GdoiMode::Allowed {
+    // Routers with a pre-shared key have no names. Key servers do not apply this pattern to certificates.
+    if !identities.is_empty() && group.spec.registration.gdoi.mode != GdoiMode::Disabled {
         identities.extend(patterns(IdentityKind::Address, &["*".to_owned()]));
     }
     let addresses = authorization

@@ -15,13 +15,18 @@ pub(crate) fn policy(registration: &Registration) -> Result<RegistrationPolicy, 
     let gdoi = &registration.gdoi;
     Ok(RegistrationPolicy {
         without_quorum: registration.without_quorum,
-        proposals: registration.proposals.iter().map(proposal).collect(),
+        proposals: match gdoi.mode {
+            GdoiMode::Disabled | GdoiMode::Allowed => {
+                registration.proposals.iter().map(proposal).collect()
+            }
+            GdoiMode::Only => Vec::new(),
+        },
         request_limit: number("registration.requestLimit", registration.request_limit)?,
         resource_threshold_percent: number(
             "registration.resourceThresholdPercent",
             registration.resource_threshold_percent,
         )?,
-        gdoi: (gdoi.mode == GdoiMode::Allowed).then(|| GdoiPolicy {
+        gdoi: (gdoi.mode != GdoiMode::Disabled).then(|| GdoiPolicy {
             signature_hash: gdoi.signature_hash,
             signature_encoding: gdoi.signature_encoding,
             acknowledgements: gdoi.acknowledgements == GdoiAcknowledgements::Required,

@@ -33,6 +33,7 @@ fn said_with(spec: &str, members: usize) -> String {
             security_associations: 2,
             implicit_rules: 0,
             revision: "abc".to_owned(),
+            gdoi_losses: Vec::new(),
         }),
         policy_in_force: None,
         policy_refused: None,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::support::{group, load};
+use crate::support::{association, group, load, permit};
 use crds::admin::status::{RefusedPeer, RekeyCounts, ServerStatus};
 use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, KeyServersStatus, SigningKeyStatus};
 use k8s_openapi::api::core::v1::Pod;
@@ -78,6 +78,34 @@ fn facts<'a>(group: &'a GetVpnGroup, observed: &'a Observed) -> Facts<'a> {
     }
 }
 
+#[test]
+fn a_group_that_admits_gdoi_says_what_its_security_loses() {
+    let said = |spec: &str| {
+        let plain = "  transform: { encapsulation: ESP }\n  antiReplay: { mode: Counter }\n";
+        let association = association("a", "voice", 1, &[&permit("all", "10.0.0.0/8")], plain);
+        let objects = load(&(group("voice", 1, spec) + &association));
+        let validated =
+            operator_core::group::validate(&objects.groups[0], &objects.security_associations)
+                .expect("served");
+        let policy = operator_core::policy::build(&validated).expect("built");
+        let observed = Observed::default();
+        let status = status(&Facts {
+            policy: Some(operator_core::policy::summary(&policy)),
+            ..facts(&objects.groups[0], &observed)
+        });
+        find(&status.conditions, "SecurityReduced").map(|it| it.message.clone())
+    };
+    assert_eq!(said(""), None);
+    let with = |more: &str| {
+        let gdoi = format!("  registration: {{ gdoi: {{ mode: Allowed{more} }} }}\n");
+        let keys =
+            "  authentication: { mode: PreSharedKey, preSharedKeySecretRef: { name: keys } }\n";
+        said(&(gdoi + keys + "  traffic: { prestagedKeys: 0 }\n")).expect("a condition")
+    };
+    assert!(with("").contains("quantum") && !with("").contains("SHA-1"));
+    assert!(with(", signatureHash: SHA1").contains("SHA-1"));
+}
+
 // GET VPN rows 99, 120
 #[test]
 fn the_sas_that_a_policy_takes_and_rules_that_were_added_by_themselves_are_shown() {
@@ -88,6 +116,7 @@ fn the_sas_that_a_policy_takes_and_rules_that_were_added_by_themselves_are_shown
         security_associations: 200,
         implicit_rules: 1,
         revision: "abc".to_owned(),
+        gdoi_losses: Vec::new(),
     };
     let status = status(&Facts {
         policy: Some(figures),

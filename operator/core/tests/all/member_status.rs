@@ -54,6 +54,7 @@ fn row(number: u8, missed_rekeys: u32) -> (String, MemberRow) {
         acknowledges: true,
         activity: MemberActivity::Active,
         version: None,
+        gdoi: false,
     };
     (name, row)
 }

@@ -339,6 +339,20 @@ fn the_revision_changes_with_the_policy_and_with_nothing_else() {
 }
 
 #[test]
+fn a_group_of_routers_only_has_no_proposals_and_may_use_cbc() {
+    let spec = "  authentication: { certificate: { issuer: Secret, secretRef: { name: rsa } } }
+  registration: { gdoi: { mode: Only } }
+  traffic: { prestagedKeys: 0 }
+";
+    let cbc = "  transform: { encryption: AES256CBC-SHA1, encapsulation: ESP }\n  antiReplay: { mode: Disabled }\n";
+    let association = association("a", "wan", 1, &[&permit("all", "10.0.0.0/8")], cbc);
+    let built = policy(&[group("wan", 1, spec), association]);
+    assert!(built.registration.is_gdoi_only());
+    let encryption = built.security_associations[0].encryption;
+    assert_eq!(encryption, EspEncryption::Aes256CbcSha1);
+}
+
+#[test]
 fn a_group_that_allows_gdoi_admits_routers_by_their_addresses() {
     let spec = "  identity: Hostname
   authentication: { mode: PreSharedKey, preSharedKeySecretRef: { name: keys } }

@@ -17,12 +17,13 @@ use crate::state::membership::Member;
 use crate::state::traffic_key::Associations;
 
 /// Builds the datagram that goes with `rekey`, which makes `associations` of the group's; `None` when the group has no such
-/// members, or there is nothing to tell them.
+/// members, or there is nothing to tell them. With `shuts_out` all have to register again.
 pub(super) fn build(
     planner: &Planner<'_>,
     group: &Group,
     associations: &Associations,
     rekey: &Rekey,
+    shuts_out: bool,
     entropy: &mut dyn Entropy,
 ) -> Result<Option<Vec<u8>>, PlanError> {
     let (Some(gdoi), Some(carrier), Some(signing_key)) = (
@@ -42,11 +43,13 @@ pub(super) fn build(
         Delete::Teks(vec![Spi::ZERO]),
         Delete::Keks(vec![RekeySpi::ZERO]),
     );
-    let (deletes, told) = if policy.registration.gdoi.is_none() || excludes_one(group, rekey) {
+    let shuts_out = shuts_out || policy.registration.gdoi.is_none() || excludes_one(group, rekey);
+    let (deletes, told) = if shuts_out {
         // There is no way to keep one of them out but to have all others register again.
         (vec![all_teks, all_keks], None)
     } else if rekey.reason == RekeyReason::Epoch {
-        (vec![all_keks], None)
+        // Sender-IDs begin again. A router that kept a TEK might use its new one with it, which another had before.
+        (vec![all_teks, all_keks], None)
     } else {
         let retired: Vec<Spi> = rekey.retired.iter().map(|(spi, _)| (*spi).into()).collect();
         let deletes = Some(retired).filter(|spis| !spis.is_empty());
@@ -65,10 +68,10 @@ pub(super) fn build(
     datagram.map(Some).map_err(PlanError::Push)
 }
 
-/// Whether a member is excluded that speaks GDOI. One that is not registered may have done so before.
+/// Whether a member is excluded that may know the KEK. One that is not registered may have spoken GDOI before.
 fn excludes_one(group: &Group, rekey: &Rekey) -> bool {
     let excluded = rekey.rekey_sa.iter().flat_map(|sa| &sa.excluded);
-    let speaks = |id| group.members.get(id).is_some_and(Member::speaks_gdoi);
+    let speaks = |id| group.members.get(id).is_some_and(Member::may_know_gdoi_kek);
     excluded
         .into_iter()
         .any(|it| it.remote.port() == 0 || speaks(it.registration_id))

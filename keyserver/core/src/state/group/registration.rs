@@ -1,6 +1,7 @@
 //! How members come into a group and leave it, and the Sender-IDs they get.
 
 use super::{Group, Moment};
+use crate::identity::MemberIdentity;
 use crate::outcome::{Outcome, Refused};
 use crate::state::command::Register;
 use crate::state::membership::Member;
@@ -14,6 +15,13 @@ impl Group {
         let mut names = std::iter::once(&request.identity).chain(&request.other_names);
         if names.any(|name| evicted.contains(name)) {
             return Outcome::Refused(Refused::Evicted);
+        }
+        // The policy changed while the command was under way. Who is at no port is only recorded to be evicted.
+        if self.policy.registration.is_gdoi_only()
+            && request.remote.port() != 0
+            && !request.other_names.iter().any(MemberIdentity::is_gdoi)
+        {
+            return Outcome::Refused(Refused::Overtaken);
         }
         // A command whose fate was unknown may come into the log after its member gave up and registered elsewhere. It
         // must not take the place of the registration that the member holds.

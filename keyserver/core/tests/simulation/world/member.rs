@@ -33,6 +33,8 @@ pub(crate) struct Member {
     pub(crate) identity: Identification,
     /// The group it asks for.
     pub(crate) group: u32,
+    /// What it says instead of that number.
+    pub(crate) group_name: Option<Identification>,
     pub(crate) address: SocketAddr,
     pub(crate) sender: bool,
     pub(crate) acknowledges: bool,
@@ -88,6 +90,7 @@ impl Member {
         Self {
             identity: Identification::fqdn(&name),
             group: GROUP_ID,
+            group_name: None,
             name,
             address: SocketAddr::from(([10, 1 + high, low, 2], 848)),
             sender: true,
@@ -124,7 +127,7 @@ impl Member {
     /// What it asks for.
     pub(crate) fn parameters(&self) -> RegistrationParameters {
         RegistrationParameters {
-            group: Identification::group(self.group),
+            group: (self.group_name.clone()).unwrap_or_else(|| Identification::group(self.group)),
             capabilities: self.capabilities.clone(),
             sender_ids: self.sender.then_some(1),
             acknowledges: self.acknowledges,

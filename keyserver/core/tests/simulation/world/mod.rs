@@ -17,7 +17,7 @@ use gikev2::exchange::authentication::PreSharedKeys;
 use gikev2::responder::Limits;
 use gikev2::wire::Identification;
 use gikev2::{Secret, Transmit};
-use keyserver_core::audit::AuditEvent;
+use keyserver_core::audit::{AuditEvent, RefusalCause};
 use keyserver_core::outcome::Outcome;
 use keyserver_core::server::{AdminAnswer, AdminError, AdminRequest, Config, KeyServer, Role};
 use keyserver_core::state::State;
@@ -229,6 +229,14 @@ impl World {
     pub(crate) fn status(&mut self) -> crds::admin::status::GroupStatus {
         let now = self.now;
         self.primary().group_status(now, GROUP).expect("the group")
+    }
+
+    /// The group and the cause of the last registration that was refused.
+    pub(crate) fn last_refusal(&self) -> Option<(&str, RefusalCause)> {
+        self.audit.iter().rev().find_map(|event| match event {
+            AuditEvent::Refused { group, cause, .. } => Some((group.as_str(), *cause)),
+            _ => None,
+        })
     }
 
     /// Sends an administrator's request to the primary and waits for the answer.

@@ -15,8 +15,16 @@ use super::{GROUP_ID, Seeded, shared_key};
 
 pub(crate) struct Router {
     pub(crate) address: SocketAddr,
+    /// The group it asks for.
+    pub(crate) group: Identification,
+    /// What it proves itself with instead of the pre-shared key.
+    pub(crate) certificate: Option<gdoi::phase1::Credentials>,
+    /// The cipher of the last key that it got.
+    pub(crate) transform: Option<gdoi::wire::EspTransform>,
     pub(crate) initiator: Option<Initiator>,
     receiver: Option<Receiver>,
+    /// The SPI of the last KEK that it got.
+    kek: Option<gikev2::wire::RekeySpi>,
     /// Traffic keys and when they end.
     pub(crate) keys: BTreeMap<Spi, (Vec<u8>, Instant)>,
     deactivation_delay: Duration,
@@ -40,8 +48,12 @@ impl Router {
     pub(crate) fn new(number: u8) -> Self {
         Self {
             address: SocketAddr::from(([10, 99, number, 1], 848)),
+            group: Identification::group(GROUP_ID),
+            certificate: None,
+            transform: None,
             initiator: None,
             receiver: None,
+            kek: None,
             keys: BTreeMap::new(),
             deactivation_delay: Duration::ZERO,
             sender_ids: Vec::new(),
@@ -61,7 +73,9 @@ impl Router {
     }
 
     pub(crate) fn register(&mut self, now: Instant, remote: SocketAddr, entropy: &mut Seeded) {
-        let config = initiator::Config::new(shared_key(), Identification::group(GROUP_ID));
+        let mut config = initiator::Config::new(shared_key(), self.group.clone());
+        config.certificate = self.certificate.clone();
+        config.unix_time = super::UNIX_MS / 1_000;
         (self.refusal, self.failure) = (None, None);
         self.initiator = Some(Initiator::new(config, self.address, remote, now, entropy));
     }
@@ -75,6 +89,12 @@ impl Router {
         let octets = &datagram.payload;
         if !is_message(octets) {
             self.foreign += usize::from(!datagram.remote.ip().is_multicast());
+            let kek = self.kek.map(|spi| spi.0);
+            assert_ne!(
+                octets.first_chunk(),
+                kek.as_ref(),
+                "it has the SPI of the KEK"
+            );
             return None;
         }
         if let Some(receiver) = self.receiver.as_mut().filter(|it| it.owns(octets)) {
@@ -137,7 +157,7 @@ impl Router {
                     self.registrations += 1;
                     self.keys.clear();
                     let sender_ids = registration.keys.sender_ids.as_ref();
-                    self.sender_ids = sender_ids.expect("Sender-IDs").values.clone();
+                    self.sender_ids = sender_ids.map_or_else(Vec::new, |it| it.values.clone());
                     self.take(now, &registration.policy, &registration.keys);
                 }
                 initiator::Event::Refused(refusal) => self.refusal = Some(refusal),
@@ -166,9 +186,11 @@ impl Router {
         if let Some(seconds) = seconds {
             self.deactivation_delay = Duration::from_secs(seconds.into());
         }
+        self.kek = policy.kek.as_ref().map(|kek| kek.spi).or(self.kek);
         for key in &keys.teks {
             let tek = policy.teks.iter().find(|tek| tek.spi == key.spi);
             let tek = tek.expect("a policy for each key");
+            self.transform = Some(tek.transform);
             let ends = now + Duration::from_secs(tek.lifetime_seconds.into());
             let key = (key.encryption.as_bytes().to_vec(), ends);
             let before = self.keys.insert(tek.spi, key);

@@ -28,6 +28,9 @@ pub const MEMBERS_AHEAD: &str = "MembersAhead";
 /// Pods are members, and no GroupMember chooses them any more.
 pub const PODS_LEFT_BEHIND: &str = "PodsLeftBehind";
 
+/// The group admits what is weaker than G-IKEv2.
+const SECURITY_REDUCED: &str = "SecurityReduced";
+
 const PROVISIONING: &str = "Provisioning";
 /// Reason of [`READY`]: all members had the time to register, and none is registered.
 const NO_MEMBER_REGISTERED: &str = "NoMemberRegistered";
@@ -61,6 +64,7 @@ pub(super) fn all(facts: &Facts<'_>) -> Vec<Finding> {
     findings.extend(paused);
     findings.extend(members_ahead(facts));
     findings.extend(left_behind(facts));
+    findings.extend(security_reduced(facts));
     findings
 }
 
@@ -412,6 +416,14 @@ fn left_behind(facts: &Facts<'_>) -> Option<Finding> {
             first_few(&pods)
         );
         Finding::new(PODS_LEFT_BEHIND, true, "GroupMemberGone", message)
+    })
+}
+
+fn security_reduced(facts: &Facts<'_>) -> Option<Finding> {
+    let losses = &facts.policy.as_ref()?.gdoi_losses;
+    (!losses.is_empty()).then(|| {
+        let message = format!("`registration.gdoi` admits GDOI: {}", losses.join("; "));
+        Finding::new(SECURITY_REDUCED, true, "GDOIAdmitted", message)
     })
 }
 

@@ -1,0 +1,81 @@
+//! Routers that prove themselves by certificate.
+
+#[path = "../../../../gdoi/tests/all/support/pki.rs"]
+mod pki;
+
+use std::time::Duration;
+
+use crds::identity::{IdentityKind, IdentityPattern};
+use crds::policy::GroupPolicy;
+use keyserver_core::audit::RefusalCause;
+
+use crate::gdoi::{evict, policy};
+use crate::world::{GROUP, Router, World, multicast, server_address};
+
+const DAY: u64 = 86_400;
+
+/// A member, and routers with certificates for these names that last for so many seconds.
+fn world(policy: &GroupPolicy, routers: &[(&str, u64)]) -> World {
+    let authority = pki::Authority::new("ours");
+    let mut world = crate::gdoi::world(230, policy, 1, 0);
+    let own = authority.credentials(&server_address(0).ip().to_string(), DAY);
+    world.primary().set_gdoi_certificate(Some(own));
+    for (number, (name, seconds)) in (1..).zip(routers) {
+        let mut router = Router::new(number);
+        router.certificate = Some(authority.credentials(name, *seconds));
+        world.add_router(router, 0);
+    }
+    world.settle();
+    world
+}
+
+fn has_current_key(world: &mut World, router: u8) -> bool {
+    let now = world.now;
+    let current = world.member(1).outbound(now, 1).expect("a usable key");
+    world.router(router).keys.contains_key(&current)
+}
+
+#[test]
+fn a_router_is_known_by_its_name_acknowledges_by_its_address_and_is_evicted_by_any_name() {
+    let mut world = world(&policy(), &[("r-1.example", DAY), ("r-2.example", DAY)]);
+    world.advance(Duration::from_secs(100));
+    let rows = world.primary().members(GROUP).expect("the group");
+    assert_eq!(rows.len(), 3);
+    assert!(rows.iter().any(|row| row.identity == "FQDN:r-1.example"));
+    assert!(rows.iter().all(|row| row.missed_rekeys == 0), "{rows:?}");
+    evict(&mut world, "FQDN:r-2.example");
+    world.advance(Duration::from_secs(5));
+    assert_eq!(world.last_refusal(), Some((GROUP, RefusalCause::Evicted)));
+    assert!(has_current_key(&mut world, 1) && !has_current_key(&mut world, 2));
+}
+
+#[test]
+fn a_router_whose_certificate_ended_reads_no_more_rekeys() {
+    let mut policy = policy();
+    // It goes on hearing them.
+    policy.rekey.transport = multicast();
+    let mut world = world(&policy, &[("r-1.example", DAY), ("r-2.example", 30)]);
+    assert!(has_current_key(&mut world, 2));
+    world.advance(Duration::from_secs(50));
+    assert!(has_current_key(&mut world, 1) && !has_current_key(&mut world, 2));
+    assert_eq!(world.status().members, 2);
+}
+
+#[test]
+fn what_admits_routers_with_pre_shared_keys_admits_no_certificate() {
+    let mut policy = policy();
+    let pattern = |kind, value: &str| IdentityPattern {
+        kind,
+        value: value.to_owned(),
+    };
+    policy.authorization.identities = vec![
+        pattern(IdentityKind::Fqdn, "*.member.getvpn"),
+        pattern(IdentityKind::Address, "*"),
+    ];
+    let mut world = world(&policy, &[("10.99.1.1", DAY), ("r-2.member.getvpn", DAY)]);
+    world.add_router(Router::new(3), 0);
+    world.settle();
+    assert_eq!(world.last_refusal(), Some((GROUP, RefusalCause::Identity)));
+    let admitted = [1, 2, 3].map(|router| has_current_key(&mut world, router));
+    assert_eq!(admitted, [false, true, true]);
+}
