@@ -10,7 +10,7 @@ use crds::admin::request::RekeyRequest;
 use e2e::rig::{Rig, root};
 
 #[path = "../../../gdoi/tests/all/support/peers.rs"]
-mod peers;
+pub(crate) mod peers;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const PAGE: &str = "docs/how-to/routers.md";

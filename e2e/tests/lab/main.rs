@@ -4,6 +4,7 @@ mod alone;
 mod early;
 mod interop_esp;
 mod interop_gdoid;
+mod interop_gdoid_routers;
 mod interop_ike_tshark;
 mod interop_inband_rekey;
 mod interop_openssl;

@@ -3,6 +3,7 @@
 pub(crate) mod endpoint;
 pub(crate) mod filter;
 pub(crate) mod forward;
+pub(crate) mod gdoid;
 pub(crate) mod group;
 pub(crate) mod host;
 pub(crate) mod ike;
