@@ -160,7 +160,7 @@ nodeAgent:
   networkConfigurations: /etc/cni/net.d
   # Directory of the nodes with the programs of these plugins.
   networkPlugins: /opt/cni/bin
-  # Resource requests and limits. All members of a node run in this one container: each needs about 12 MiB.
+  # Resource requests and limits. All members of a node run in this one container: each idle one needs about 2.5 MiB.
   resources:
     requests:
       cpu: 50m
