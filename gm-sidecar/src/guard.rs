@@ -55,7 +55,7 @@ pub struct Guard {
     pub rekey_groups: Vec<SocketAddr>,
     /// Where certificates and configuration come from; its answers are let in.
     pub operator: Option<SocketAddr>,
-    /// Where others may set our mark, too ([`raw_sockets`]): the ports of the key servers. The mark then frees only ESP and what
+    /// Where others may set our mark, too, by NET_RAW: the ports of the key servers. The mark then frees only ESP and what
     /// goes to these ports and to the operator.
     pub confined: Option<BTreeSet<u16>>,
 }

@@ -334,6 +334,8 @@ mod tests {
         ]);
         socket.attach_filter(&filter).expect("a filter");
         socket.set_nonblocking(true).expect("an option");
+        // What the new link sent before there was a filter.
+        while (&socket).read(&mut [0]).is_ok() {}
         socket
     }
 }
