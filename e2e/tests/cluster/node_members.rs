@@ -5,7 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, ClusterWatch, Namespace, PodNetwork, TOOLS, group, member_pod};
+use e2e::cluster::{
+    Cluster, ClusterWatch, Namespace, PodNetwork, SYSTEM, TOOLS, group, member_pod,
+};
 use serde_json::{Value, json};
 use testbed::namespace::inside;
 
@@ -243,6 +245,22 @@ fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothin
         assert_eq!(ways_around(&left, addresses), [""; 0]);
     });
     assert!(seen.esp > 0 && seen.clear == 0, "{seen:?}");
+
+    // The operator may make members of pods, and change nothing else of them.
+    let operator = format!("--as=system:serviceaccount:{SYSTEM}:getvpn-operator");
+    for change in [
+        "label pod left app=other",
+        "label pod left getvpn.dev/role=key-server",
+        "label pod left getvpn.dev/inject=disabled",
+        "annotate pod left note=1",
+    ] {
+        let words: Vec<&str> = change
+            .split(' ')
+            .chain(["--overwrite", &operator])
+            .collect();
+        let refused = space.kubectl(&words).expect_err(change).to_string();
+        assert!(refused.contains("may only change"), "{refused}");
+    }
 
     for pod in ["left", "right"] {
         label(pod, "getvpn.dev/inject=disabled");
