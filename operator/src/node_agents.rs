@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crds::node_member::{ANNOTATION, NODE_LABEL, READY, ROLE};
+use crds::node_member::{NODE_LABEL, READY, ROLE};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
+use operator_core::group_member::pods::has_member_on_node;
 use operator_core::injection::leaving;
 use operator_core::labels;
 use serde_json::json;
@@ -41,7 +42,7 @@ pub(crate) async fn keep_labels(context: Context) {
         let of_pods = news(&mut touched, |touch| match touch {
             Touch::Seen(pod) => is_agent(pod) || leaving(pod).is_some(),
             // It may have been the last one that held its node's label.
-            Touch::Gone(pod) => is_agent(pod) || (!wanted && is_served(pod)),
+            Touch::Gone(pod) => is_agent(pod) || (!wanted && has_member_on_node(pod)),
         });
         // Many change at once when their group does: only one that speaks against what is known is worth a look at all.
         let of_members = news(&mut members, |touch| {
@@ -60,10 +61,6 @@ pub(crate) async fn keep_labels(context: Context) {
 fn is_wanted(context: &Context) -> bool {
     let members = context.stores.members.all();
     members.iter().any(|it| running_pods::is_on_node(it))
-}
-
-fn is_served(pod: &Pod) -> bool {
-    pod.annotations().contains_key(ANNOTATION)
 }
 
 pub(crate) fn is_agent(pod: &Pod) -> bool {
@@ -97,7 +94,7 @@ fn ready_nodes(context: &Context) -> BTreeSet<String> {
 
 async fn mark(context: &Context, wanted: bool) -> Result<(), Error> {
     let served = context.stores.pods.all().into_iter();
-    let served = served.filter(|pod| is_served(pod));
+    let served = served.filter(|pod| has_member_on_node(pod));
     let needed = nodes_of(served.chain(agents(context).filter(|_| wanted)));
     let ready = ready_nodes(context);
     let nodes: Api<Node> = Api::all(context.client.clone());

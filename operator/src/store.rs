@@ -35,7 +35,7 @@ impl<K> Touch<K> {
 /// Waits until something has happened that `matters`, or may have.
 pub(crate) async fn news<K: Clone>(
     touched: &mut broadcast::Receiver<Touch<K>>,
-    matters: impl Fn(&Touch<K>) -> bool,
+    mut matters: impl FnMut(&Touch<K>) -> bool,
 ) {
     loop {
         match touched.recv().await {

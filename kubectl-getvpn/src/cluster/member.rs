@@ -4,6 +4,7 @@ use crds::{node_member, pod};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{AttachParams, ListParams};
+use operator_core::group_member::pods::has_member_on_node;
 use operator_core::labels;
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
@@ -16,14 +17,9 @@ pub const AGENT: &str = "agent";
 /// Most octets of an answer.
 const MOST: u64 = 4 << 20;
 
-/// Whether the member of a pod runs outside of it.
-pub fn is_on_node(object: &Pod) -> bool {
-    object.annotations().contains_key(node_member::ANNOTATION)
-}
-
 /// Whether the member of a pod runs, and so should answer; false for a pod without one.
 pub fn runs(object: &Pod) -> bool {
-    if is_on_node(object) {
+    if has_member_on_node(object) {
         let status = object.status.as_ref();
         return status.and_then(|status| status.phase.as_deref()) == Some("Running");
     }
@@ -81,7 +77,7 @@ pub async fn ask(
 ) -> Result<String, ClusterError> {
     let object = connection.named::<Pod>().get_opt(name).await;
     let object = object.map_err(ClusterError::api(format!("read pod {name}")))?;
-    let Some(object) = object.filter(is_on_node) else {
+    let Some(object) = object.filter(has_member_on_node) else {
         return run(connection, name, pod::CONTAINER, program).await;
     };
     let (namespace, agent) = agent_of(connection, &object).await?;

@@ -124,13 +124,7 @@ async fn tell(pods: Objects<Pod>, askers: Arc<Mutex<BTreeSet<String>>>, changes:
         for namespace in locked(&askers).iter() {
             changes.touch(Some(namespace));
         }
-        loop {
-            match touched.recv().await {
-                Ok(touch) if !known.changed(&touch) => {}
-                Ok(_) | Err(RecvError::Lagged(_)) => break,
-                Err(RecvError::Closed) => return,
-            }
-        }
+        store::news(&mut touched, |touch| known.changed(touch)).await;
     }
 }
 

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use crds::enrolment::{ENFORCES_NETWORK_POLICIES, NEXT_HOPS};
-use crds::node_member::{self, ANNOTATION, FOR_POD, POD_ADDRESSES, PodName};
+use crds::node_member::{self, FOR_POD, POD_ADDRESSES, PodName};
 use crds::pod;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInfo};
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus};
 use kube::api::PostParams;
 use kube::{Api, Client};
+use operator_core::group_member::pods::has_member_on_node;
 use operator_core::node_context::next_hops;
 
 use super::tokens::{self, Judgements};
@@ -110,10 +111,9 @@ async fn on_node(
         uid,
     };
     let pod = find(context, &key).await?;
-    let annotations = pod.metadata.annotations.as_ref();
     let spec = pod.spec.as_ref();
-    let is_its = annotations.is_some_and(|all| all.contains_key(ANNOTATION))
-        && spec.is_some_and(|spec| spec.node_name.as_ref() == Some(&node));
+    let is_its =
+        has_member_on_node(&pod) && spec.is_some_and(|spec| spec.node_name.as_ref() == Some(&node));
     if !is_its {
         return Err(no_agent());
     }

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use crds::node_member::{ANNOTATION, CHANGES_WAIT_SECONDS, Changes, Joining, PodName, Running};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::has_ended;
+use operator_core::group_member::pods::{has_ended, has_member_on_node};
 
 use super::changes::TOGETHER;
 use super::member_config::addresses;
@@ -87,7 +87,7 @@ fn is_on(pod: &Pod, node: &str) -> bool {
 }
 
 fn is_member_on(pod: &Pod, node: &str) -> bool {
-    is_on(pod, node) && pod.annotations().contains_key(ANNOTATION)
+    is_on(pod, node) && has_member_on_node(pod)
 }
 
 /// Whether `now` is the pod that the agent of `node` has a member for, and is to have none.

@@ -25,6 +25,9 @@ pub(crate) async fn join(
     namespace: &str,
     names: Vec<String>,
 ) -> Result<Vec<String>, Error> {
+    if names.is_empty() {
+        return Ok(names);
+    }
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), namespace);
     // Such members know the operator by the files of their agent.
     let template = crate::webhook::template(&context.arguments, OperatorIdentity::default());

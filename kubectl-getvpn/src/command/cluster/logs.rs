@@ -5,6 +5,7 @@ use std::process::ExitCode;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::LogParams;
+use operator_core::group_member::pods::has_member_on_node;
 use operator_core::key_server::build as key_server;
 use operator_core::labels;
 
@@ -34,7 +35,7 @@ impl Session {
                 (pod, found)
             }
         };
-        if let Some(pod) = one.as_ref().filter(|pod| member::is_on_node(pod)) {
+        if let Some(pod) = one.as_ref().filter(|pod| has_member_on_node(pod)) {
             return self.log_of_agent(pod, tail).await;
         }
         let name = name.as_str();

@@ -72,6 +72,12 @@ pub fn is_left_behind(pod: &Pod, members: &Selectors<'_>) -> bool {
         && concerned(pod, members).is_empty()
 }
 
+/// Whether the pod's member runs outside of it, by the agent of its node.
+pub fn has_member_on_node(pod: &Pod) -> bool {
+    let annotations = pod.metadata.annotations.as_ref();
+    annotations.is_some_and(|all| all.contains_key(ANNOTATION))
+}
+
 /// Whether everything in a pod has ended for good. One that is being deleted may still work.
 pub fn has_ended(pod: &Pod) -> bool {
     let status = pod.status.as_ref();
@@ -184,8 +190,7 @@ impl MemberPod {
             .and_then(|container| container.state.as_ref())
             .and_then(|state| state.waiting.as_ref())
             .and_then(|waiting| waiting.reason.clone());
-        let annotations = pod.metadata.annotations.as_ref();
-        let on_node = annotations.is_some_and(|all| all.contains_key(ANNOTATION));
+        let on_node = has_member_on_node(pod);
         let address = status
             .and_then(|status| status.pod_ip.as_deref())
             .and_then(|address| address.parse().ok());
