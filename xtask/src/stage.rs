@@ -224,19 +224,25 @@ impl Tally {
     }
 }
 
-/// Writes error lines on as they come. Answers the last ones, once there are no more.
+/// Writes error lines on as they come. Once there are no more, answers the first panic, which the others often follow from, and
+/// the last lines.
 fn pass_on(lines: mpsc::Receiver<String>) -> mpsc::Receiver<VecDeque<String>> {
     let (sender, last_lines) = mpsc::channel();
     std::thread::spawn(move || {
-        let mut last = VecDeque::new();
+        let (mut first, mut last) = (VecDeque::new(), VecDeque::new());
         for line in lines {
             eprintln!("{line}");
+            if first.len() < REPEATED && (!first.is_empty() || line.contains(" panicked at ")) {
+                first.push_back(line);
+                continue;
+            }
             if last.len() == REPEATED {
                 last.pop_front();
             }
             last.push_back(line);
         }
-        let _ = sender.send(last);
+        first.append(&mut last);
+        let _ = sender.send(first);
     });
     last_lines
 }
@@ -353,6 +359,19 @@ mod self_tests {
             .expect("`false` exists");
         assert!(!ok);
         assert_eq!((tally.passed, tally.failed), (0, 1));
+    }
+
+    #[test]
+    fn the_first_panic_is_kept_however_much_follows() {
+        let (sender, lines) = mpsc::channel();
+        let panic = ["thread 'one' panicked at a.rs:1:1:", "the cause"];
+        let all = ["building"].into_iter().chain(panic).chain(["more"; 100]);
+        for line in all {
+            sender.send(line.to_owned()).expect("a receiver");
+        }
+        drop(sender);
+        let kept = Vec::from(pass_on(lines).recv().expect("the end"));
+        assert_eq!(kept[..2], panic);
     }
 
     #[test]

@@ -39,6 +39,8 @@ pub(crate) struct Component {
     arguments: Vec<String>,
     sign: Sign,
     limit: Duration,
+    /// Whether it is started again when it ends before it serves.
+    restarts: bool,
 }
 
 impl Component {
@@ -51,6 +53,7 @@ impl Component {
             arguments: Vec::new(),
             sign: Sign::Alive,
             limit: Duration::from_secs(5),
+            restarts: false,
         }
     }
 
@@ -77,6 +80,12 @@ impl Component {
     pub(crate) fn socket(mut self, path: &str, limit: Duration) -> Self {
         self.sign = Sign::Socket(path.to_owned());
         self.limit = limit;
+        self
+    }
+
+    /// It ends when what it needs is not ready, and counts on a service manager to start it again.
+    pub(crate) fn restarted(mut self) -> Self {
+        self.restarts = true;
         self
     }
 
@@ -112,11 +121,18 @@ impl Component {
     }
 
     /// Waits until it serves.
-    pub(crate) fn wait(&self, place: &Place, records: &Records, machine: &Machine) -> Result<()> {
+    pub(crate) fn wait(
+        &self,
+        place: &Place,
+        records: &mut Records,
+        machine: &Machine,
+    ) -> Result<()> {
         let (start, limit) = (Instant::now(), self.limit * BUSY);
         let log = place.log(&self.log_name());
         while !self.serves(place, machine) {
-            if !self.is_alive(records) {
+            if self.restarts {
+                self.start(place, records, machine)?;
+            } else if !self.is_alive(records) {
                 bail!(
                     "{} ended: {}\n{}",
                     self.log_name(),

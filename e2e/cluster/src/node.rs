@@ -74,7 +74,10 @@ pub(crate) fn components(place: &Place, programs: &Path, node: &Node) -> Vec<Com
                     .to_string(),
             )
             .option("--hostname-override", &node.name)
-            .option("--node-ip", &node.address.to_string()),
+            .option("--node-ip", &node.address.to_string())
+            .ready("http://127.0.0.1:10248/healthz", Duration::from_secs(30))
+            // containerd listens before it has found its containers again.
+            .restarted(),
     ]
 }
 
