@@ -38,7 +38,7 @@ pub struct MemberConfig {
     /// HTTP endpoint for probes and Prometheus.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<MetricsConfig>,
-    /// How this member names itself to key servers that speak G-IKEv2.
+    /// How this member names itself to key servers; not for GDOI with a pre-shared key.
     pub identity: IdentityConfig,
     /// Largest encrypted packet in octets; 0 learns it from the protected interfaces.
     #[serde(default)]
@@ -192,8 +192,8 @@ pub struct GroupConfig {
     /// Key servers as `address:port`, the preferred one first, 1–8. An address that several key servers share, such as that
     /// of a Service, is named with port 4500: then a whole registration stays with one of them.
     pub key_servers: Vec<SocketAddr>,
-    /// How this member names itself to these key servers, if not by its `identity` in all groups; with GDOI, if not by its
-    /// address.
+    /// How this member names itself to these key servers, if not by its `identity` in all groups; with GDOI and a pre-shared
+    /// key, if not by its address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<IdentityConfig>,
     /// Who may be a key server of this group; a leading `*.` of an FQDN matches any host below. With GDOI a key server may
@@ -228,6 +228,7 @@ pub struct GroupConfig {
 
 /// The protocol by which a member gets the keys of a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "resources", derive(schemars::JsonSchema))]
 pub enum KeyProtocol {
     /// RFC 9838.
     #[default]

@@ -74,6 +74,9 @@ pub const MEMBER_NAME: &str = "pod";
 /// UDP port from which the member registers and at which rekeys arrive: one that needs no privilege.
 pub const IKE_PORT: u16 = 10_848;
 
+/// UDP port of registration (RFC 6407 §2.2). Key servers of other makes may send their rekeys to no other.
+pub const STANDARD_IKE_PORT: u16 = 848;
+
 /// Name of the TUN device.
 pub const TUN_NAME: &str = "getvpn0";
 

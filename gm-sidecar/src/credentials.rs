@@ -78,18 +78,26 @@ fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Crede
     let authentication = &group.authentication;
     let named = group.identity.as_ref().unwrap_or(&config.identity);
     let mut identity = identification(named);
+    let mut gdoi_certificate = None;
     let credentials = match (
         &authentication.pre_shared_key_file,
         &authentication.certificate,
     ) {
         (_, Some(files)) => {
-            let own = certificate(config, files)?;
+            let (own, key) = certificate(config, files)?;
             let chain_file = config.resolve(&files.chain_file);
             let unusable = |error: &dyn Display| CredentialError::unusable(&chain_file, error);
             if named.kind == IdentityKind::DistinguishedName {
                 identity = own.distinguished_name().map_err(|error| unusable(&error))?;
             }
             own.can_prove(&identity).map_err(|error| unusable(&error))?;
+            if group.protocol == KeyProtocol::Gdoi {
+                let made = gdoi::phase1::Credentials::new(identity.clone(), &own, key.as_bytes());
+                let problem = "GDOI needs an RSA key of at least 2048 bits";
+                let unusable =
+                    |_| CredentialError::unusable(&config.resolve(&files.key_file), problem);
+                gdoi_certificate = Some(made.map_err(unusable)?);
+            }
             Credentials::Certificate(own)
         }
         (Some(file), None) => pre_shared_key(&config.resolve(file))?,
@@ -106,6 +114,7 @@ fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Crede
         identity,
         key_server_identities: group.key_server_identities.iter().map(pattern).collect(),
         credentials,
+        gdoi_certificate,
         proposals: proposals(group)
             .map_err(|problem| CredentialError::unusable(&config.base, problem))?,
         nat_traversal: match group.nat_traversal {
@@ -173,27 +182,29 @@ fn pre_shared_key(path: &Path) -> Result<Credentials, CredentialError> {
     Ok(Credentials::PreSharedKey(Secret::from_slice(&octets)))
 }
 
+/// With the private key in DER.
 fn certificate(
     config: &Config,
     files: &CertificateFiles,
-) -> Result<CertificateCredentials, CredentialError> {
+) -> Result<(CertificateCredentials, Secret), CredentialError> {
     let chain = certificates(&config.resolve(&files.chain_file))?;
     let key_file = config.resolve(&files.key_file);
     let unusable_key = |error: &dyn Display| CredentialError::unusable(&key_file, error);
     let key = pem::read_private_key(&key_file).map_err(|error| unusable_key(&error))?;
-    let signer = PrivateKey::from_der(Zeroizing::new(key).secret_der())
-        .map_err(|error| unusable_key(&error))?;
+    let key = Secret::from_slice(Zeroizing::new(key).secret_der());
+    let signer = PrivateKey::from_der(key.as_bytes()).map_err(|error| unusable_key(&error))?;
     let trust_file = config.resolve(&files.trust_file);
     let unusable_trust = |error: &dyn Display| CredentialError::unusable(&trust_file, error);
     let lists = pem::read_revocation_lists(&trust_file).map_err(|error| unusable_trust(&error))?;
     let trust_anchors = TrustAnchors::new(certificates(&trust_file)?)
         .and_then(|anchors| anchors.with_revocation_lists(lists.iter().map(|it| it.to_vec())))
         .map_err(|error| unusable_trust(&error))?;
-    Ok(CertificateCredentials {
+    let own = CertificateCredentials {
         chain,
         signer: Arc::new(signer),
         trust_anchors: Arc::new(trust_anchors),
-    })
+    };
+    Ok((own, key))
 }
 
 fn certificates(path: &Path) -> Result<Vec<Vec<u8>>, CredentialError> {
@@ -302,6 +313,11 @@ groups:
         };
         let good = issue("edge.example", 2030);
         assert!(doubts(&good, &good).expect("usable").is_empty());
+        let by_gdoi = Config::parse(&format!("{text}  protocol: GDOI\n"), &home.join("gm.yaml"));
+        let error = group_settings(&by_gdoi.expect("valid"))
+            .err()
+            .expect("no RSA key");
+        assert!(error.to_string().contains("own.key: GDOI needs an RSA key"));
         let over = doubts(&issue("edge.example", 2026), &good).expect("renewable");
         assert!(matches!(&over[..], [(7, error)] if error.is_temporal()));
         let error = doubts(&issue("web.example", 2030), &good).expect_err("another name");

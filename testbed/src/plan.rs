@@ -192,6 +192,7 @@ fn group_plan(
     clusters: &[ClusterPlan],
 ) -> Result<GroupPlan, LabError> {
     let name = group_name(group);
+    let mut policy = resources.policy(name)?;
     let owner = match &group.spec.key_servers_from {
         Some(other) => other.group_ref.name.clone(),
         None => name.to_owned(),
@@ -204,7 +205,6 @@ fn group_plan(
                 "group `{name}` uses the key servers of `{owner}`, which has none in this file"
             ))
         })?;
-    let mut policy = resources.policy(name)?;
     if let Some(text) = annotation(group.metadata.annotations.as_ref(), TIME_SCALE_ANNOTATION) {
         let factor = time_scale(name, text)?;
         scale(&mut policy, factor);

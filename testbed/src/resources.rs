@@ -86,6 +86,15 @@ impl Resources {
     /// The policy of one group, from its accepted objects.
     /// Fails when the file has no such group, or its policy breaks a rule of the key servers.
     pub fn policy(&self, name: &str) -> Result<GroupPolicy, LabError> {
+        let mut groups = self
+            .groups
+            .iter()
+            .filter(|it| it.metadata.name.as_deref() == Some(name));
+        if groups.any(|group| group.spec.external_key_servers.is_some()) {
+            return Err(LabError::Usage(format!(
+                "GetVpnGroup `{name}` has `externalKeyServers`, which decide its rules; leave it out here"
+            )));
+        }
         let judgement = self.judge();
         let validated = judgement.group(name).ok_or_else(|| {
             LabError::Usage(format!("there is no GetVpnGroup `{name}` in this file"))

@@ -23,7 +23,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("gm-core", &["crds", "gdoi", "gikev2"]),
     ("keyserver-core", &["crds", "gdoi", "gikev2"]),
     ("operator-core", &["crds"]),
-    ("gm-sidecar", &["crds", "gikev2", "gm-core", "runtime"]),
+    (
+        "gm-sidecar",
+        &["crds", "gdoi", "gikev2", "gm-core", "runtime"],
+    ),
     (
         "keyserver",
         &["crds", "gdoi", "gikev2", "keyserver-core", "runtime"],

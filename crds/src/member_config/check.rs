@@ -153,13 +153,8 @@ impl GroupConfig {
                 format!("with `protocol: GDOI`, {problem}"),
             ))
         };
-        if self.authentication.certificate.is_some() {
-            return refuse(
-                "authentication",
-                "a member has no certificate; give preSharedKeyFile",
-            );
-        }
-        let identity = self.identity.as_ref();
+        let by_key = self.authentication.certificate.is_none();
+        let identity = self.identity.as_ref().filter(|_| by_key);
         if identity.is_some_and(|identity| identity.kind == IdentityKind::DistinguishedName) {
             return refuse(
                 "identity.type",
@@ -179,8 +174,11 @@ impl GroupConfig {
                 "the key server chooses among all that the member has; remove the field",
             );
         }
-        if self.nat_traversal != NatTraversal::Auto {
-            return refuse("natTraversal", "this has no effect; remove the field");
+        if self.nat_traversal == NatTraversal::Required {
+            return refuse(
+                "natTraversal",
+                "it cannot be required; write Auto or Disabled",
+            );
         }
         Ok(())
     }

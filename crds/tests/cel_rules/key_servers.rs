@@ -58,7 +58,9 @@ fn key_servers_of_a_group_fit_together() {
             &base,
             &[],
             &[("/spec/keyServers", Value::Null)],
-            &["spec: exactly one of `keyServers` or `keyServersFrom` must be set"],
+            &[
+                "spec: exactly one of `keyServers`, `keyServersFrom` or `externalKeyServers` must be set",
+            ],
         ),
         case(
             "C14, not both",
@@ -82,7 +84,9 @@ fn key_servers_of_a_group_fit_together() {
                     json!({ "mode": "PreSharedKey", "addresses": ["10.0.0.0/8"] }),
                 ),
             ],
-            &["spec: exactly one of `keyServers` or `keyServersFrom` must be set"],
+            &[
+                "spec: exactly one of `keyServers`, `keyServersFrom` or `externalKeyServers` must be set",
+            ],
         ),
         case(
             "C14, authorization",
@@ -190,4 +194,57 @@ fn a_group_keeps_to_its_own_key_servers_or_to_those_of_another() {
             ],
         );
     }
+}
+
+#[test]
+fn external_key_servers_are_named_as_their_protocol_needs() {
+    let by_key = json!({ "mode": "PreSharedKey", "preSharedKeySecretRef": { "name": "psk" } });
+    let external = json!({ "protocol": "GDOI", "addresses": ["192.0.2.10"] });
+    let base = with(&group(), "/spec/keyServers", Value::Null);
+    let base = with(&base, "/spec/authentication", by_key);
+    let base = with(&base, "/spec/externalKeyServers", external);
+    let protocol = ("/spec/externalKeyServers/protocol", json!("G-IKEv2"));
+    let names = |name: &str| ("/spec/externalKeyServers/hostnames", json!([name]));
+    let address = ("/spec/externalKeyServers/groupAddress", json!("192.0.2.1"));
+    run(vec![
+        case(
+            "C62",
+            &base,
+            &[],
+            &[("/spec/authentication", json!({}))],
+            &[
+                "spec.authentication.mode: `authentication.mode` must be 'PreSharedKey' when `externalKeyServers` is set",
+            ],
+        ),
+        case(
+            "C63",
+            &base,
+            &[protocol.clone(), names("*.example")],
+            &[protocol.clone(), address.clone()],
+            &[
+                "spec.externalKeyServers.hostnames: `hostnames` must be set when `protocol` is 'G-IKEv2'",
+                "spec.externalKeyServers.groupAddress: `groupAddress` may be set only when `protocol` is 'GDOI'",
+            ],
+        ),
+        case(
+            "C63, exact names",
+            &base,
+            &[names("ks.example"), address],
+            &[names("*.example")],
+            &["spec.externalKeyServers.hostnames: names must be exact when `protocol` is 'GDOI'"],
+        ),
+        case(
+            "C63, addresses",
+            &base,
+            &[],
+            &[
+                ("/spec/externalKeyServers/addresses", json!(["ks.example"])),
+                ("/spec/externalKeyServers/groupAddress", json!("::1")),
+            ],
+            &[
+                "spec.externalKeyServers.addresses: must be IP addresses, for example '192.0.2.10'",
+                "spec.externalKeyServers.groupAddress: must be an IPv4 address",
+            ],
+        ),
+    ]);
 }

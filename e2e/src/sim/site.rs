@@ -265,6 +265,7 @@ fn member(number: usize, servers: usize, mode: FailureMode, now: Instant) -> Gro
         .map(|server| server::address((server + number) % servers))
         .collect();
     let settings = GroupSettings {
+        gdoi_certificate: None,
         group_id: GROUP_ID,
         protocol: gm_core::member::Protocol::GIkev2,
         key_servers,

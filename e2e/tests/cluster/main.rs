@@ -17,6 +17,7 @@ mod pod_life;
 mod pre_shared_keys;
 mod quickstart;
 mod roles;
+mod routers;
 mod secrets;
 mod services;
 mod uninstallation;

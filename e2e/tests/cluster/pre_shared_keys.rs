@@ -14,10 +14,10 @@ const PAGE: &str = include_str!("../../../docs/how-to/pre-shared-keys.md");
 /// For commands of the page: this cluster's `kubectl`, and no gateway that gets files.
 const SHELL: &str = "kubectl() { \"$KUBECTL\" \"$@\"; }\nscp() { :; }\n";
 
-/// The page's blocks of a language, for the namespace of the test.
-fn blocks(space: &Namespace<'_>, language: &str) -> Vec<String> {
+/// A page's blocks of a language, for the namespace of the test.
+pub(crate) fn blocks(page: &str, space: &Namespace<'_>, language: &str) -> Vec<String> {
     let opening = format!("```{language}\n");
-    PAGE.split(opening.as_str())
+    page.split(opening.as_str())
         .skip(1)
         .filter_map(|rest| rest.split_once("```"))
         .map(|(block, _)| block.replace("my-namespace", &space.name))
@@ -92,13 +92,13 @@ fn replace_key(space: &Namespace<'_>, commands: &str) {
 fn pods_register_with_the_key_they_share_and_new_ones_with_the_key_that_replaced_it() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-pre-shared-keys").expect("a namespace");
-    let commands = blocks(&space, "sh");
+    let commands = blocks(PAGE, &space, "sh");
     let [make, replace] = commands.as_slice() else {
         panic!("the page has other commands: {commands:?}");
     };
     run(&space, make);
     // One key server is enough here.
-    let branches = blocks(&space, "yaml")
+    let branches = blocks(PAGE, &space, "yaml")
         .concat()
         .replace("keyServers: {}", "keyServers: { replicas: 1 }");
     let plain = group("branches", 1);

@@ -287,8 +287,11 @@ fn a_group_of_routers_only_gives_keys_for_cbc_with_hmac() {
 
 #[test]
 fn a_router_with_oddities_registers_and_verifies_rekeys() {
-    // With `unknown-group` it would take our refusal for the answer to its next request.
-    const ODDITIES: &str = "several basic nat-d port identity-port sender-ids again twice leave";
+    const ODDITIES: &str =
+        "several basic nat-d port identity-port sender-ids again twice unknown-group leave";
+    // It does not read the refusal of the unknown group, and would take it for the answer to its next request.
+    const REFUSALS: &str = "add table ip t; add chain ip t c { type filter hook input priority 0; }; \
+        add rule ip t c udp sport 848 @th,208,8 5 counter drop";
     let Some(peers) = root().then(peers::peers).flatten() else {
         return;
     };
@@ -309,6 +312,7 @@ fn a_router_with_oddities_registers_and_verifies_rekeys() {
     }
     let server = rig.lab.key_servers().next().expect("a key server");
     let ends = [place.address, server.addresses.ipv4].map(|it| it.to_string());
+    rig.run("m-1", &["nft", REFUSALS]).expect("a rule");
     let mut command = Command::new("ip");
     command.args(["netns", "exec", &place.namespace, "python3", "-u"]);
     command.arg(peers.join("probe.py")).arg("member").args(ends);
@@ -317,6 +321,8 @@ fn a_router_with_oddities_registers_and_verifies_rekeys() {
     let twice = || Ok((router.log().matches("SEQ ").count() == 2).then_some(()));
     Rig::wait_for("two registrations", LIMIT, twice).unwrap_or_else(|_| panic!("{}", router.log()));
     assert_eq!(rig.member_rows().expect("rows")[0].sender_ids.len(), 3);
+    let rules = rig.run("m-1", &["nft", "list", "ruleset"]).expect("rules");
+    assert!(rules.contains("counter packets 1 "), "{rules}");
     let request = RekeyRequest {
         replace: true,
         ..RekeyRequest::default()

@@ -10,10 +10,12 @@ use crds::admin::request::RekeyRequest;
 use e2e::rig::{Rig, root};
 use e2e::traffic::Traffic;
 use processes::Daemon;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
+use testbed::state::Node;
 
 use crate::interop_gdoid::peers;
+use crate::support::pki::{Authority, Kind};
 
 const LIMIT: Duration = Duration::from_secs(60);
 const KEY: &str = "a-secret-for-tests";
@@ -126,6 +128,82 @@ fn members_of_both_protocols_follow_the_rekeys_of_our_key_servers_and_their_fail
         assert_eq!(group["registrations"], 1, "{group}");
         assert!(group["rekeysAccepted"].as_u64() >= Some(2), "{group}");
     }
+}
+
+#[test]
+fn a_member_registers_by_certificate_and_names_a_key_server_that_it_does_not_accept() {
+    if !root() {
+        return;
+    }
+    let mut rig = Rig::up_text(&from_page("routers.md"), "pull-rsa", Some(2)).expect("lab");
+    let authority = Authority::new();
+    let certify = |node: &Node, name: &str, change: &dyn Fn(&mut Value, Value)| {
+        let issued = authority.issue(name, Kind::Rsa);
+        for (file, text) in [
+            ("rsa.crt", issued.pem()),
+            ("rsa.key", issued.key_pem()),
+            ("rsa-ca.crt", authority.pem()),
+        ] {
+            fs::write(node.configuration.with_file_name(file), text).expect("written");
+        }
+        let text = fs::read_to_string(&node.configuration).expect("there");
+        let mut document: Value = serde_saphyr::from_str(&text).expect("YAML");
+        document["identity"] = json!({ "type": "FQDN", "value": name });
+        change(
+            &mut document,
+            json!({ "chainFile": "rsa.crt", "keyFile": "rsa.key", "trustFile": "rsa-ca.crt" }),
+        );
+        fs::write(&node.configuration, document.to_string()).expect("written");
+    };
+    rig.kill_key_servers().expect("killed");
+    let servers: Vec<Node> = rig.lab.key_servers().cloned().collect();
+    for node in &servers {
+        certify(node, "ks.example", &|it, files| {
+            it["authentication"]["certificate"] = files
+        });
+    }
+    for node in &servers {
+        rig.start(&node.name).expect("started");
+    }
+    for (member, key_server, wanted) in [
+        ("m-1", "ks.example", ""),
+        ("m-2", "other.example", "is not accepted: "),
+    ] {
+        rig.kill(member).expect("killed");
+        certify(
+            rig.lab.node(member).expect("a member"),
+            &format!("{member}.example"),
+            &|it, files| {
+                it["groups"][0] = json!({
+                    "groupID": 200,
+                    "protocol": "GDOI",
+                    "keyServers": it["groups"][0]["keyServers"],
+                    "keyServerIdentities": [{ "type": "FQDN", "value": key_server }],
+                    "authentication": { "certificate": files },
+                });
+            },
+        );
+        rig.start_until(member, "an answer by GDOI", |status| match wanted {
+            "" => status["groups"][0]["registered"] == true,
+            _ => status["groups"][0]["lastError"]
+                .to_string()
+                .contains(wanted),
+        })
+        .expect(member);
+    }
+    rig.lab.save().expect("the lab knows its processes");
+    let proposal = group(&rig, "m-1")["proposal"].take();
+    assert_eq!(proposal, group(&rig, "m-1")["proposals"][0]);
+    assert_eq!(group(&rig, "m-2")["reason"], "AuthenticationFailed");
+    rig.primary().expect("a primary");
+    let listed = || {
+        let rows = rig.member_rows()?;
+        Ok(rows
+            .iter()
+            .any(|it| it.gdoi && it.identity == "FQDN:m-1.example")
+            .then_some(()))
+    };
+    Rig::wait_for("the member in the list", LIMIT, listed).expect("by its name");
 }
 
 /// The reference implementation in the place of one of our key servers. It ends with the test.

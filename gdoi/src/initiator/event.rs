@@ -1,5 +1,6 @@
 //! What the initiator tells its owner.
 
+use crate::phase1::ProofError;
 use crate::registration::Registration;
 use crate::wire::{ExchangeType, GroupPolicy, NotifyType, Traffic, WireError};
 
@@ -32,6 +33,9 @@ pub enum InitiatorError {
         /// What somebody notified us of meanwhile. Nothing proves who it was.
         notified: Option<NotifyType>,
     },
+    /// The key server's proof by certificate was refused.
+    #[error("the key server is not accepted: {0}")]
+    KeyServerProof(ProofError),
     /// The policy cannot be used. With it comes what it wants protected all the same.
     #[error("the policy of the group cannot be used: {0}")]
     Policy(#[source] WireError, Vec<Traffic>),
@@ -50,7 +54,7 @@ fn hint(exchange: ExchangeType, message: u8) -> &'static str {
             ": it is not there, has no pre-shared key for our address, or accepts none of our algorithms"
         }
         (ExchangeType::MAIN_MODE, 5) => {
-            ": it has another pre-shared key for our address, or does not accept our identity"
+            ": it has another pre-shared key for our address, or does not accept our identity or certificate"
         }
         (ExchangeType::GROUPKEY_PULL, 1) => ": it does not have the group, or refuses us",
         _ => "",

@@ -143,6 +143,7 @@ impl Initiator {
         (proposal, traverses): (Proposal, bool),
     ) {
         self.cookies = cookies;
+        self.proposal = Some(proposal);
         let Ok(key_exchange) = KeyExchange::new(proposal.group, turn.entropy) else {
             let error = InitiatorError::Configuration("the random source gives no private value");
             return self.fail(turn, error);

@@ -21,7 +21,7 @@ use gikev2::wire::{IkeSpi, WriteError};
 use gikev2::{Entropy, Transmit};
 
 use crate::phase1::main_mode::clear_payloads;
-use crate::phase1::{Phase1, ProofError, Said, nat};
+use crate::phase1::{Phase1, ProofError, Proposal, Said, nat};
 use crate::wire::{Cookies, ExchangeType, Header, Notification, NotifyType, PayloadType};
 
 use main_mode::MainMode;
@@ -41,6 +41,8 @@ pub struct Initiator {
     /// What an unauthenticated notification claimed. Good for an error message only.
     notified: Option<NotifyType>,
     nat: nat::Found,
+    /// What the key server chose.
+    proposal: Option<Proposal>,
     /// Why the last message 6 proved nothing. Another one may: the first can be forged.
     refused_proof: Option<ProofError>,
     transmits: VecDeque<Transmit>,
@@ -106,12 +108,23 @@ impl Initiator {
             outstanding: None,
             notified: None,
             nat: nat::Found::default(),
+            proposal: None,
             refused_proof: None,
             transmits: VecDeque::new(),
             events: VecDeque::new(),
         };
         initiator.open(&mut Turn { now, entropy });
         initiator
+    }
+
+    /// Sets [`Config::unix_time`].
+    pub fn set_unix_time(&mut self, unix_time: u64) {
+        self.config.unix_time = unix_time;
+    }
+
+    /// The algorithms of phase 1, once the key server has chosen.
+    pub fn proposal(&self) -> Option<Proposal> {
+        self.proposal
     }
 
     /// Takes a datagram in. One that is not from our key server, or not authentic, changes nothing.
@@ -154,17 +167,14 @@ impl Initiator {
                 let message = waiting.message.clone();
                 self.transmit(message);
             }
-            Some(_) if self.refused_proof.is_some() => {
-                let error = InitiatorError::Configuration(
-                    "it does not accept the certificate or the identity of the key server",
-                );
-                self.fail(&mut Turn { now, entropy }, error);
-            }
             Some(waiting) => {
-                let error = InitiatorError::NoAnswer {
-                    exchange: waiting.exchange,
-                    message: waiting.number,
-                    notified: self.notified,
+                let error = match self.refused_proof.clone() {
+                    Some(refused) => InitiatorError::KeyServerProof(refused),
+                    None => InitiatorError::NoAnswer {
+                        exchange: waiting.exchange,
+                        message: waiting.number,
+                        notified: self.notified,
+                    },
                 };
                 self.fail(&mut Turn { now, entropy }, error);
             }

@@ -68,11 +68,6 @@ fn gdoi_is_chosen_for_a_group_and_what_has_no_effect_with_it_is_refused() {
         let start = format!("m.yaml: groups[0].{field}: with `protocol: GDOI`, ");
         assert!(said.starts_with(&start), "{said}");
     }
-    let said = complaint(
-        "{ preSharedKeyFile: psk.key }",
-        "{ certificate: { chainFile: a, keyFile: b, trustFile: c } }\n  protocol: GDOI",
-    );
-    assert!(said.ends_with("give preSharedKeyFile"), "{said}");
     let said = complaint("direction: Inherit", "groupAddress: 192.0.2.1");
     assert!(
         said.contains("groupAddress: is for `protocol: GDOI`"),

@@ -15,7 +15,6 @@ use operator_core::member_configuration::{self, Local};
 /// Where such a member keeps its files.
 pub const DIRECTORY: &str = "/etc/getvpn";
 const CONTROL_SOCKET: &str = "/run/getvpn/control.sock";
-const REGISTRATION_PORT: u16 = 848;
 
 /// Addresses at which the key servers can be reached from outside. A load balancer has none at first, and some have only
 /// a name.
@@ -47,7 +46,7 @@ pub fn addresses(service: &Service) -> Vec<SocketAddr> {
         .map(|port| port.port)
         .find(|port| *port != 4500)
         .and_then(|port| u16::try_from(port).ok())
-        .unwrap_or(REGISTRATION_PORT);
+        .unwrap_or(pod::STANDARD_IKE_PORT);
     let mut found = outer_addresses(service);
     if found.is_empty() {
         found.extend(spec.and_then(|spec| spec.cluster_ip.clone()));

@@ -41,6 +41,7 @@ impl KeyServers {
     /// Fails when none runs, or the group's administrator certificate cannot be read.
     pub async fn of(connection: &Connection, group: &GetVpnGroup) -> Result<Self, ClusterError> {
         let own = group.name_any();
+        own_key_servers(group)?;
         let host = host_of(group);
         let tls = credentials(connection, &host).await?;
         let pods = connection.named::<Pod>();
@@ -117,6 +118,17 @@ impl KeyServers {
             }
         }
         Err(ClusterError::key_servers(&self.group, &last))
+    }
+}
+
+/// Refuses a group whose key servers the operator does not run.
+pub fn own_key_servers(group: &GetVpnGroup) -> Result<(), ClusterError> {
+    match group.spec.external_key_servers {
+        Some(_) => Err(ClusterError::Usage(format!(
+            "GetVpnGroup `{}` has `externalKeyServers`: its rules, keys and members are known there",
+            group.name_any()
+        ))),
+        None => Ok(()),
     }
 }
 

@@ -30,6 +30,10 @@ pub async fn policy_of(connection: &Connection, group: &str) -> Result<GroupPoli
     let associations = associations
         .map_err(ClusterError::api("list SecurityAssociations"))?
         .items;
+    let mut named = groups
+        .iter()
+        .filter(|it| it.metadata.name.as_deref() == Some(group));
+    named.try_for_each(super::key_servers::own_key_servers)?;
     let judgement = namespace::validate(&groups, &associations, &[] as &[GroupMember]);
     let Some(validated) = judgement.group(group) else {
         return Err(ClusterError::Usage(format!(

@@ -9,6 +9,7 @@ mod network_policies;
 mod reregister;
 mod signing_key;
 
+use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use crds::admin::request::{AdmitRequest, EvictRequest, RekeyRequest};
@@ -16,6 +17,7 @@ use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;
 use kube::api::ListParams;
+use operator_core::member_configuration::external_key_servers;
 use operator_core::names;
 use serde_json::Value;
 
@@ -267,6 +269,23 @@ impl Session {
         Ok(ExitCode::SUCCESS)
     }
 
+    /// Where members outside of the cluster reach the key servers of `host`.
+    async fn registration_addresses(&self, host: &str) -> Result<Vec<SocketAddr>, ClusterError> {
+        let service = self
+            .connection
+            .named::<Service>()
+            .get(&names::register_service(host))
+            .await
+            .map_err(|source| api(format!("read the registration Service of {host}"), source))?;
+        if gateway_config::outer_addresses(&service).is_empty() {
+            runtime::complain!(
+                "note: Service {} has no IP address outside of the cluster, so `keyServers` names the one inside; set `spec.keyServers.service.type: LoadBalancer` in the group and write the file again when there is one, or name an address that the machine reaches",
+                names::register_service(host)
+            );
+        }
+        Ok(gateway_config::addresses(&service))
+    }
+
     async fn member_config(&self, name: &str) -> Result<ExitCode, Failure> {
         let to = &self.connection;
         let found = to
@@ -294,18 +313,10 @@ impl Session {
             return Ok(ExitCode::FAILURE);
         };
         let host = host_of(group);
-        let service = to
-            .named::<Service>()
-            .get(&names::register_service(&host))
-            .await
-            .map_err(|source| api(format!("read the registration Service of {host}"), source))?;
-        let addresses = gateway_config::addresses(&service);
-        if gateway_config::outer_addresses(&service).is_empty() {
-            runtime::complain!(
-                "note: Service {} has no IP address outside of the cluster, so `keyServers` names the one inside; set `spec.keyServers.service.type: LoadBalancer` in the group and write the file again when there is one, or name an address that the machine reaches",
-                names::register_service(&host)
-            );
-        }
+        let addresses = match &group.spec.external_key_servers {
+            Some(external) => external_key_servers(external, &member.spec),
+            None => self.registration_addresses(&host).await?,
+        };
         for advice in operator_core::group_member::warnings::member_warnings(&member) {
             runtime::complain!("note: {advice}");
         }

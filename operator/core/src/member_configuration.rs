@@ -17,18 +17,18 @@ use crds::member_config::{
 use crds::pod as place;
 use crds::services::Services;
 use crds::v1alpha1::{
-    AuthenticationMode, Flow, GetVpnGroup, GroupMember, GroupMemberSpec, KeyServerSelection,
-    Ordinal,
+    AuthenticationMode, Flow, GetVpnGroup, GroupMember, GroupMemberSpec, KeyProtocol,
+    KeyServerSelection, Ordinal,
 };
 
 use crate::fingerprint;
 use crate::flow::ValueError;
 use crate::member::{Surroundings, allow_clear, presets, service_port};
-pub use common::{Local, group_config, host_config, identity, key_server_identity};
+pub use common::{
+    Local, external_key_servers, group_config, host_config, identity, key_server_identity,
+};
 use common::{entries, extend, group_name, host_name, is_closed, member_config};
 
-/// UDP port of registration when the group does not tell.
-const REGISTRATION_PORT: u16 = 848;
 /// Key servers that a member may be given (`gm-sidecar`, `groups[].keyServers`).
 const MOST_KEY_SERVERS: usize = 8;
 
@@ -117,7 +117,9 @@ pub fn configuration(
     if identity != host_name {
         // A subject is proven by a certificate. Where the member has a pre-shared key, it goes by its domain name.
         for (group, membership) in groups.iter_mut().zip(memberships) {
-            if membership.group.spec.authentication.mode == AuthenticationMode::PreSharedKey {
+            let by_key =
+                membership.group.spec.authentication.mode == AuthenticationMode::PreSharedKey;
+            if by_key && group.protocol == KeyProtocol::GIkev2 {
                 group.identity = Some(host_name.clone());
             }
         }
@@ -127,6 +129,7 @@ pub fn configuration(
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
     };
     let socket = format!("{}/{}", place::STATE_DIRECTORY, place::CONTROL_SOCKET_FILE);
+    let is_external = |it: &Membership<'_>| it.group.spec.external_key_servers.is_some();
     let document = MemberConfig {
         tun_device: place::TUN_NAME.to_owned(),
         control_socket: Some(socket.into()),
@@ -137,7 +140,11 @@ pub fn configuration(
         // What may go unencrypted before registration is written out above, for each GroupMember as it wants it.
         local_bypass: LocalBypass::Exclude,
         ike: IkeConfig {
-            port: place::IKE_PORT,
+            port: if memberships.iter().any(is_external) {
+                place::STANDARD_IKE_PORT
+            } else {
+                place::IKE_PORT
+            },
         },
         services: services.clone(),
         network_policies: surroundings.network_policies.clone(),
@@ -242,7 +249,7 @@ fn key_servers(
     // Key servers listen at the port of their Service, and at no other for registrations.
     let port = host
         .and_then(|host| u16::try_from(host.service.port).ok())
-        .unwrap_or(REGISTRATION_PORT);
+        .unwrap_or(place::STANDARD_IKE_PORT);
     let reachable = |addresses: &[IpAddr]| {
         let same = addresses
             .iter()
@@ -265,7 +272,7 @@ fn key_servers(
     let register = reachable(membership.register).map(|address| SocketAddr::new(address, shared));
     found.truncate(MOST_KEY_SERVERS - usize::from(register.is_some()));
     found.extend(register);
-    if found.is_empty() {
+    if found.is_empty() && membership.group.spec.external_key_servers.is_none() {
         return Err(Unready::NoKeyServers(
             group_name(membership.group).to_owned(),
         ));

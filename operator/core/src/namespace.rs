@@ -3,7 +3,9 @@
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
-use crds::v1alpha1::{AuthorizationMode, GetVpnGroup, GroupMember, SecurityAssociation};
+use crds::v1alpha1::{
+    AuthorizationMode, GetVpnGroup, GroupMember, KeyProtocol, NatTraversal, SecurityAssociation,
+};
 
 use crate::group::{
     self, Reason, Rejection, ValidatedGroup, age, name, names_group, refuse_group, same_namespace,
@@ -14,9 +16,10 @@ use crate::labels;
 #[derive(Clone, Debug)]
 pub struct JudgedGroup<'a> {
     pub group: &'a GetVpnGroup,
-    /// The group whose key servers serve it: itself, or the one named by `keyServersFrom`.
+    /// The group whose key servers serve it: itself, or the one named by `keyServersFrom`. None with `externalKeyServers`.
     pub host: Option<&'a GetVpnGroup>,
-    /// Its accepted objects, or what keeps it from being served.
+    /// Its accepted objects, or what keeps it from being served. The operator does not serve one with `externalKeyServers`:
+    /// that has the refusals of its SecurityAssociations, if there are any.
     pub outcome: Result<ValidatedGroup<'a>, Vec<Rejection>>,
     /// The members that were accepted.
     pub members: Vec<&'a GroupMember>,
@@ -73,6 +76,9 @@ fn judge<'a>(
         .iter()
         .copied()
         .map(|group| {
+            if group.spec.external_key_servers.is_some() {
+                return external(group, associations);
+            }
             let host = host(groups, group);
             let outcome = match &host {
                 Ok(_) => check_sharing(groups, group)
@@ -115,7 +121,8 @@ fn judge<'a>(
                 &member.spec.group_ref.name,
             )),
             Some(judged) => {
-                let checked = check_order(member, judged.host)
+                let checked = check_order(member, judged.host.unwrap_or(judged.group))
+                    .and_then(|()| check_nat_traversal(member, judged.group))
                     .and_then(|()| check_selector(member, &key_servers));
                 match checked {
                     Ok(()) => judged.members.push(member),
@@ -128,6 +135,41 @@ fn judge<'a>(
         groups: judged,
         strays,
     }
+}
+
+/// External key servers have the rules of their groups themselves.
+fn external<'a>(group: &'a GetVpnGroup, associations: &[&SecurityAssociation]) -> JudgedGroup<'a> {
+    let refused = associations
+        .iter()
+        .filter(|it| names_group(&it.metadata, &it.spec.group_ref.name, group))
+        .map(|association| Rejection {
+            kind: "SecurityAssociation",
+            name: name(&association.metadata),
+            field: "spec.groupRef.name".to_owned(),
+            reason: Reason::InvalidReference,
+            message: "the group has `externalKeyServers`, which decide its rules; write these there, and delete this object".to_owned(),
+        });
+    JudgedGroup {
+        group,
+        host: None,
+        outcome: Err(refused.collect()),
+        members: Vec::new(),
+    }
+}
+
+fn check_nat_traversal(member: &GroupMember, group: &GetVpnGroup) -> Result<(), Rejection> {
+    let external = group.spec.external_key_servers.as_ref();
+    let by_gdoi = external.is_some_and(|it| it.protocol == KeyProtocol::Gdoi);
+    if !by_gdoi || member.spec.nat_traversal != NatTraversal::Required {
+        return Ok(());
+    }
+    Err(Rejection {
+        kind: "GroupMember",
+        name: name(&member.metadata),
+        field: "spec.natTraversal".to_owned(),
+        reason: Reason::InvalidValue,
+        message: "cannot be required with GDOI; write 'Auto' or 'Disabled'".to_owned(),
+    })
 }
 
 fn not_found(kind: &'static str, name: String, group: &str) -> Rejection {
@@ -237,10 +279,11 @@ fn refuse_equal_numbers(judged: &mut [JudgedGroup<'_>]) {
 }
 
 /// A member can only try key servers that there are.
-fn check_order(member: &GroupMember, host: Option<&GetVpnGroup>) -> Result<(), Rejection> {
-    let replicas = host
-        .and_then(|host| host.spec.key_servers.as_ref())
-        .map(|key_servers| key_servers.replicas);
+fn check_order(member: &GroupMember, host: &GetVpnGroup) -> Result<(), Rejection> {
+    let replicas = match &host.spec.external_key_servers {
+        Some(external) => i32::try_from(external.addresses.len()).ok(),
+        None => host.spec.key_servers.as_ref().map(|it| it.replicas),
+    };
     let beyond = member
         .spec
         .key_server_order

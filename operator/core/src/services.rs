@@ -17,7 +17,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint as SliceEndpoint, EndpointSlice};
 
 use crate::labels;
 
-pub use rules::{left_to_node, ruled_networks};
+pub use rules::{ALL_NETWORKS, left_to_node, ruled_networks};
 
 /// The label by which an EndpointSlice names its Service (Kubernetes, EndpointSlices).
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";

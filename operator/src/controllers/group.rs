@@ -156,7 +156,9 @@ impl Reconciliation<'_> {
     }
 
     fn validate(&mut self, judged: &JudgedGroup<'_>, all: &Namespace) {
-        if let Err(rejections) = &judged.outcome {
+        if let Err(rejections) = &judged.outcome
+            && self.group.spec.external_key_servers.is_none()
+        {
             self.refusals.extend_from_slice(rejections);
         }
         if self.is_guest()

@@ -22,7 +22,7 @@ use operator_core::member_configuration::{
 use operator_core::node_context::{name_servers, place, probe_ports, probe_sources, service_ends};
 use operator_core::selection::PodLabels;
 use operator_core::services::{
-    Candidate, MemberPod, Place, candidates, for_place, left_to_node, ruled_networks,
+    ALL_NETWORKS, Candidate, MemberPod, Place, candidates, for_place, left_to_node, ruled_networks,
 };
 use operator_core::{labels, names};
 
@@ -141,7 +141,12 @@ fn services(stores: &Stores, all: &Namespace, namespace: &str) -> Vec<Candidate>
         })
         .collect();
     let members: Vec<&GroupMember> = all.members.iter().map(AsRef::as_ref).collect();
-    let networks = ruled_networks(&all.associations);
+    let mut networks = ruled_networks(&all.associations);
+    let mut groups = all.groups.iter();
+    if groups.any(|group| group.spec.external_key_servers.is_some()) {
+        // Their rules may name any.
+        networks.extend(ALL_NETWORKS);
+    }
     candidates(&services, &slices, &in_group, &members, &networks)
 }
 

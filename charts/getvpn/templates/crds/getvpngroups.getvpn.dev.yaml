@@ -190,8 +190,8 @@ spec:
                     type: string
                   preSharedKeySecretRef:
                     description: >-
-                      Secret with the pre-shared keys, one entry for each identity. Set exactly when
-                      `mode` is 'PreSharedKey'.
+                      Secret with the pre-shared keys, one entry for each host name or IPv4 address,
+                      and `key` for pods. Set exactly when `mode` is 'PreSharedKey'.
                     properties:
                       name:
                         description: Name of the Secret, in the same namespace.
@@ -282,6 +282,73 @@ spec:
                 - Bidirectional
                 - ReceiveOnly
                 type: string
+              externalKeyServers:
+                description: |-
+                  Uses key servers that the operator does not run, such as those of an existing GET VPN network. They decide the rules,
+                  who may join, and how keys change: the group has no SecurityAssociations, and `authorization`, `direction`, `traffic` and
+                  `rekey` have no effect. An existing group cannot switch to or from this field.
+                properties:
+                  addresses:
+                    description: Their IP addresses, in the order in which members try them.
+                    items:
+                      maxLength: 45
+                      minLength: 1
+                      type: string
+                    maxItems: 8
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: atomic
+                    x-kubernetes-validations:
+                    - message: must be IP addresses, for example '192.0.2.10'
+                      rule: self.all(address, isIP(address))
+                  groupAddress:
+                    description: "With GDOI: the IPv4 address that names the group, where they know it by no number."
+                    maxLength: 15
+                    type: string
+                    x-kubernetes-validations:
+                    - message: must be an IPv4 address
+                      rule: isIP(self) && ip(self).family() == 4
+                  hostnames:
+                    description: |-
+                      Domain names by which they identify themselves. Required for G-IKEv2, where a leading `*.` stands for any host below. With
+                      GDOI they may go by their addresses instead.
+                    items:
+                      maxLength: 253
+                      minLength: 1
+                      type: string
+                    maxItems: 8
+                    minItems: 1
+                    type: array
+                    x-kubernetes-list-type: set
+                  port:
+                    default: 848
+                    description: Their UDP port for registration.
+                    format: int32
+                    maximum: 65535
+                    minimum: 1
+                    type: integer
+                  protocol:
+                    default: G-IKEv2
+                    description: "What they speak: `G-IKEv2` or `GDOI`. Members never try the other one."
+                    enum:
+                    - G-IKEv2
+                    - GDOI
+                    type: string
+                required:
+                - addresses
+                type: object
+                x-kubernetes-validations:
+                - fieldPath: .hostnames
+                  message: "`hostnames` must be set when `protocol` is 'G-IKEv2'"
+                  rule: self.protocol == 'GDOI' || has(self.hostnames)
+                - fieldPath: .hostnames
+                  message: names must be exact when `protocol` is 'GDOI'
+                  rule: >-
+                    self.protocol != 'GDOI' || !has(self.hostnames) || self.hostnames.all(name,
+                    !name.startsWith('*.'))
+                - fieldPath: .groupAddress
+                  message: "`groupAddress` may be set only when `protocol` is 'GDOI'"
+                  rule: self.protocol == 'GDOI' || !has(self.groupAddress)
               groupID:
                 description: >-
                   Number of the group, which members name when they register. It cannot be
@@ -305,8 +372,8 @@ spec:
                 type: string
               keyServers:
                 description: >-
-                  The group's own set of key servers. Exactly one of `keyServers` and
-                  `keyServersFrom` is set.
+                  The group's own set of key servers. Exactly one of `keyServers`,
+                  `keyServersFrom` and `externalKeyServers` is set.
                 properties:
                   deadPeerDetection:
                     default:
@@ -718,7 +785,7 @@ spec:
                         default: Disabled
                         description: |-
                           `Disabled`: GDOI is not answered. `Allowed`: members that speak it may join, each with an RSA certificate, or a
-                          pre-shared key for its address, which only key servers outside of Kubernetes can have. The group can then use only what
+                          pre-shared key for its address. The group can then use only what
                           GDOI has words for, and the condition `Stalled` names what else it asks for. `Only`: the same, and members that speak
                           G-IKEv2 are refused; such a group may use AES-CBC.
                         enum:
@@ -1132,8 +1199,18 @@ spec:
               rule: >-
                 self.rekey.leadTimeSeconds + self.rekey.retransmit.attempts *
                 self.rekey.retransmit.periodSeconds < self.traffic.lifetimeSeconds
-            - message: exactly one of `keyServers` or `keyServersFrom` must be set
-              rule: has(self.keyServers) != has(self.keyServersFrom)
+            - message: >-
+                exactly one of `keyServers`, `keyServersFrom` or `externalKeyServers` must be
+                set
+              rule: "[has(self.keyServers), has(self.keyServersFrom), has(self.externalKeyServers)].exists_one(set, set)"
+            - fieldPath: .authentication.mode
+              message: "`authentication.mode` must be 'PreSharedKey' when `externalKeyServers` is set"
+              rule: "!has(self.externalKeyServers) || self.authentication.mode == 'PreSharedKey'"
+            - fieldPath: .externalKeyServers
+              message: >-
+                may not be added to a group that exists, nor removed from it; create the group
+                again under a new name
+              rule: has(self.externalKeyServers) == has(oldSelf.externalKeyServers)
             - fieldPath: .authorization.mode
               message: "`authorization.mode` may not be 'Disabled' when `keyServersFrom` is set"
               rule: "!has(self.keyServersFrom) || self.authorization.mode != 'Disabled'"

@@ -25,7 +25,7 @@ pub struct Authentication {
     /// `Certificate`: by X.509 certificates. `PreSharedKey`: by a secret that member and key server both know.
     #[serde(default)]
     pub mode: AuthenticationMode,
-    /// Secret with the pre-shared keys, one entry for each identity. Set exactly when `mode` is 'PreSharedKey'.
+    /// Secret with the pre-shared keys, one entry for each host name or IPv4 address, and `key` for pods. Set exactly when `mode` is 'PreSharedKey'.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pre_shared_key_secret_ref: Option<SecretRef>,
     /// Where certificates come from. May be set only when `mode` is 'Certificate'.
@@ -233,7 +233,7 @@ pub struct Registration {
 #[serde(rename_all = "camelCase")]
 pub struct Gdoi {
     /// `Disabled`: GDOI is not answered. `Allowed`: members that speak it may join, each with an RSA certificate, or a
-    /// pre-shared key for its address, which only key servers outside of Kubernetes can have. The group can then use only what
+    /// pre-shared key for its address. The group can then use only what
     /// GDOI has words for, and the condition `Stalled` names what else it asks for. `Only`: the same, and members that speak
     /// G-IKEv2 are refused; such a group may use AES-CBC.
     #[serde(default)]

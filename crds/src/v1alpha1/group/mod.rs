@@ -1,6 +1,7 @@
 //! GetVpnGroup: one group of members that share keys, and the key servers that hand them out.
 
 mod access;
+mod external;
 mod key_servers;
 mod placement;
 mod rekey;
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::field::{GroupRef, IMMUTABLE, default_is_empty_object, int, long};
 
 pub use access::*;
+pub use external::*;
 pub use key_servers::*;
 pub use placement::*;
 pub use rekey::*;
@@ -89,8 +91,15 @@ pub use status::*;
         .message("`rekey.leadTimeSeconds` plus retransmissions must be less than `traffic.lifetimeSeconds`")
         .field_path(".rekey.leadTimeSeconds"),
     // C14
-    validation = Rule::new("has(self.keyServers) != has(self.keyServersFrom)")
-        .message("exactly one of `keyServers` or `keyServersFrom` must be set"),
+    validation = Rule::new("[has(self.keyServers), has(self.keyServersFrom), has(self.externalKeyServers)].exists_one(set, set)")
+        .message("exactly one of `keyServers`, `keyServersFrom` or `externalKeyServers` must be set"),
+    // C62
+    validation = Rule::new("!has(self.externalKeyServers) || self.authentication.mode == 'PreSharedKey'")
+        .message("`authentication.mode` must be 'PreSharedKey' when `externalKeyServers` is set")
+        .field_path(".authentication.mode"),
+    validation = Rule::new("has(self.externalKeyServers) == has(oldSelf.externalKeyServers)")
+        .message("may not be added to a group that exists, nor removed from it; create the group again under a new name")
+        .field_path(".externalKeyServers"),
     validation = Rule::new("!has(self.keyServersFrom) || self.authorization.mode != 'Disabled'")
         .message("`authorization.mode` may not be 'Disabled' when `keyServersFrom` is set")
         .field_path(".authorization.mode"),
@@ -130,13 +139,18 @@ pub struct GetVpnGroupSpec {
     /// without multicast, as most pod networks are. Costs the sender one packet for each member.
     #[serde(default)]
     pub multicast_delivery: MulticastDelivery,
-    /// The group's own set of key servers. Exactly one of `keyServers` and `keyServersFrom` is set.
+    /// The group's own set of key servers. Exactly one of `keyServers`, `keyServersFrom` and `externalKeyServers` is set.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_servers: Option<KeyServers>,
     /// Uses the key servers of another group. Members must then be authorized for each group. An existing group cannot
     /// switch between `keyServers` and this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_servers_from: Option<KeyServersFrom>,
+    /// Uses key servers that the operator does not run, such as those of an existing GET VPN network. They decide the rules,
+    /// who may join, and how keys change: the group has no SecurityAssociations, and `authorization`, `direction`, `traffic` and
+    /// `rekey` have no effect. An existing group cannot switch to or from this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external_key_servers: Option<ExternalKeyServers>,
     /// How members and key servers prove who they are.
     #[serde(default)]
     pub authentication: Authentication,

@@ -124,7 +124,7 @@ fn a_member_listens_to_no_other_holder_of_a_certificate_than_its_key_server() {
         let mut pair = pair(member(router.clone()), Some(server), 1);
         let failed = pair.outcome();
         assert!(
-            matches!(failed, Event::Failed(InitiatorError::Configuration(_))),
+            matches!(failed, Event::Failed(InitiatorError::KeyServerProof(_))),
             "{failed:?}"
         );
         assert!(pair.requests.is_empty());

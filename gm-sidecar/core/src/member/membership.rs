@@ -31,7 +31,6 @@ use std::time::{Duration, Instant};
 
 use gikev2::Entropy;
 use gikev2::Transmit;
-use gikev2::exchange::proposal::IkeProposal;
 use gikev2::wire::{GroupSecurityAssociation, Identification};
 
 use keep_alive::KeepAlive;
@@ -101,7 +100,7 @@ pub(super) struct Registered {
     local: SocketAddr,
     own_address: OwnAddress,
     pub(super) identity: Identification,
-    pub(super) proposal: Option<IkeProposal>,
+    pub(super) proposal: Option<String>,
     pub(super) at: Instant,
 }
 

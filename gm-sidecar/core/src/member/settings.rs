@@ -8,7 +8,7 @@ use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::proposal::IkeProposal;
 use gikev2::initiator::NatTraversal;
-use gikev2::wire::Identification;
+use gikev2::wire::{IdType, Identification};
 
 use crate::sad::Queues;
 use crate::spd::Selector;
@@ -26,6 +26,8 @@ pub struct GroupSettings {
     pub key_server_identities: Vec<IdentityPattern>,
     /// How we prove who we are, and check the key server.
     pub credentials: Credentials,
+    /// The certificate of `credentials` in the form that GDOI needs.
+    pub gdoi_certificate: Option<gdoi::phase1::Credentials>,
     /// What we offer for the IKE SA of a registration, the preferred one first.
     pub proposals: Vec<IkeProposal>,
     /// When a registration goes over to UDP port 4500.
@@ -43,7 +45,7 @@ pub struct GroupSettings {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Protocol {
     GIkev2,
-    /// With a pre-shared key. The identities, proposals and NAT traversal of [`GroupSettings`] do not apply.
+    /// The identities and proposals of [`GroupSettings`] do not apply.
     Gdoi(GdoiNames),
 }
 
@@ -52,7 +54,7 @@ pub enum Protocol {
 pub struct GdoiNames {
     /// The group as its key servers know it: a number or an address.
     pub group: Identification,
-    /// `None` is our address.
+    /// With a pre-shared key; `None` is our address.
     pub member: Option<Identification>,
     /// What a key server may call itself besides its address.
     pub key_servers: Vec<Identification>,
@@ -96,15 +98,19 @@ impl Default for Timing {
     }
 }
 
+pub(super) fn proposal_name(it: &gdoi::phase1::Proposal) -> String {
+    format!("{:?}CBC-{:?}-{:?}", it.key_length, it.hash, it.group).to_uppercase()
+}
+
 impl GroupSettings {
     /// What we offer for registrations, the preferred one first.
     pub(super) fn offered(&self) -> Vec<String> {
-        let name = |it: &gdoi::phase1::Proposal| {
-            format!("{:?}CBC-{:?}-{:?}", it.key_length, it.hash, it.group).to_uppercase()
-        };
         match self.protocol {
             Protocol::GIkev2 => self.proposals.iter().map(ToString::to_string).collect(),
-            Protocol::Gdoi(_) => gdoi::phase1::Proposal::ALL.iter().map(name).collect(),
+            Protocol::Gdoi(_) => gdoi::phase1::Proposal::ALL
+                .iter()
+                .map(proposal_name)
+                .collect(),
         }
     }
 
@@ -116,7 +122,13 @@ impl GroupSettings {
                 patterns.any(|pattern| pattern.matches(identity))
             }
             Protocol::Gdoi(names) => {
-                *identity == Identification::address(address.ip().to_canonical())
+                // Behind a NAT it names an address that we do not know. The key was that of the one that we do.
+                let by_address = matches!(
+                    identity.id_type,
+                    IdType::IPV4_ADDRESS | IdType::IPV6_ADDRESS
+                );
+                (by_address && self.gdoi_certificate.is_none())
+                    || *identity == Identification::address(address.ip().to_canonical())
                     || names.key_servers.contains(identity)
             }
         }

@@ -122,7 +122,7 @@ impl Membership {
             key_server: registered.map(|facts| facts.key_server),
             key_server_identity: registered.map(|facts| facts.identity.to_string()),
             proposals: self.settings().offered(),
-            proposal: registered.and_then(|facts| Some(facts.proposal?.to_string())),
+            proposal: registered.and_then(|facts| facts.proposal.clone()),
             registered_for: registered.map(|facts| now.saturating_duration_since(facts.at)),
             next_registration: self.next_registration().map(until),
             sends_encrypted: group.direction == Direction::Both,

@@ -127,6 +127,7 @@ pub(crate) fn server_address(index: u8) -> SocketAddr {
 /// The settings of one group with `servers` key servers.
 pub(crate) fn settings(group_id: u32, servers: u8) -> GroupSettings {
     GroupSettings {
+        gdoi_certificate: None,
         group_id,
         protocol: Protocol::GIkev2,
         key_servers: (0..servers).map(server_address).collect(),

@@ -39,6 +39,9 @@ pub async fn key_server_rows(
 ) -> Result<Vec<Value>, ClusterError> {
     let mut rows = Vec::new();
     for group in groups(connection, name).await? {
+        if group.spec.external_key_servers.is_some() {
+            continue;
+        }
         let (own, space) = (group.name_any(), group.namespace().unwrap_or_default());
         let servers = match KeyServers::of(&connection.within(&space), &group).await {
             Ok(servers) => servers,

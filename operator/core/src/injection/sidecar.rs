@@ -2,7 +2,9 @@
 
 use crds::node_member::NodeMember;
 use crds::pod;
-use crds::v1alpha1::{AuthenticationMode, FailureMode, GroupMember, LogLevel, Resources};
+use crds::v1alpha1::{
+    AuthenticationMode, Encapsulation, FailureMode, GroupMember, GroupRef, LogLevel, Resources,
+};
 use k8s_openapi::api::core::v1::Volume;
 use serde_json::{Map, Value, json};
 
@@ -233,7 +235,7 @@ pub(super) fn container(
             "privileged": false,
             "allowPrivilegeEscalation": false,
             "readOnlyRootFilesystem": true,
-            "capabilities": { "drop": ["ALL"], "add": ["NET_ADMIN"] },
+            "capabilities": { "drop": ["ALL"], "add": capabilities(members, catalog) },
             "seccompProfile": { "type": "RuntimeDefault" },
         },
         // The other containers start when this one succeeded; the container is given an hour, as a pod may have to wait
@@ -251,6 +253,22 @@ pub(super) fn container(
         resources["limits"][name] = json!("1");
     }
     container
+}
+
+/// ESP without UDP takes a raw socket. Nobody here knows whether external key servers ask for that, and their port is below 1024.
+fn capabilities(members: &[&GroupMember], catalog: &Catalog<'_>) -> &'static [&'static str] {
+    let mut groups = members.iter().filter_map(|member| catalog.group_of(member));
+    let mut associations = catalog.associations.iter().map(|it| &it.spec);
+    let is_joined = |group: &GroupRef| members.iter().any(|it| it.spec.group_ref == *group);
+    if groups.any(|group| group.spec.external_key_servers.is_some()) {
+        &["NET_ADMIN", "NET_BIND_SERVICE", "NET_RAW"]
+    } else if associations
+        .any(|it| it.transform.encapsulation == Encapsulation::Esp && is_joined(&it.group_ref))
+    {
+        &["NET_ADMIN", "NET_RAW"]
+    } else {
+        &["NET_ADMIN"]
+    }
 }
 
 /// The volumes, in order.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::net::Ipv4Addr;
 
 use zeroize::Zeroizing;
 
@@ -27,7 +28,7 @@ pub enum PreSharedKeyError {
 }
 
 /// The file in YAML. The entry [`PODS`] is the key of every pod of `namespace` with a sidecar; any other entry is
-/// called as the host name of the member, outside the cluster, whose key it is.
+/// called as the host name of the member, outside the cluster, whose key it is, or as the IPv4 address of a router.
 pub fn file(
     secret: &str,
     namespace: &str,
@@ -61,10 +62,14 @@ pub fn file(
                 secret: secret.to_owned(),
                 entry: entry.clone(),
             })?;
+        let kind = match entry.parse::<Ipv4Addr>() {
+            Ok(_) => "Address",
+            Err(_) => "FQDN",
+        };
         // Names of entries have letters, digits, '-', '_' and '.' only: nothing to escape.
         write!(
             file,
-            "- identity: {{ type: FQDN, value: \"{identity}\" }}\n  key: \"{digits}\"\n"
+            "- identity: {{ type: {kind}, value: \"{identity}\" }}\n  key: \"{digits}\"\n"
         )
         .expect("a String takes everything");
     }

@@ -37,11 +37,7 @@ pub fn status(facts: &Facts<'_>) -> GetVpnGroupStatus {
         observed_generation: generation,
         conditions: conditions(&findings, &previous.conditions, generation, &now),
         key_servers: key_servers(facts, previous.key_servers.as_ref()),
-        members: Some(members(
-            &facts.members,
-            previous.members.as_ref(),
-            key_server_view,
-        )),
+        members: Some(members(facts, previous.members.as_ref())),
         sender_ids: match key_server_view {
             Some(view) => Some(SenderIdsStatus {
                 used: large(view.sender_ids_used),
@@ -175,12 +171,10 @@ fn last_role(previous: Option<&KeyServersStatus>, ordinal: usize) -> KeyServerRo
     }
 }
 
-fn members(
-    members: &Members,
-    previous: Option<&MembersStatus>,
-    view: Option<&GroupStatus>,
-) -> MembersStatus {
-    let registered = match (view, previous) {
+fn members(facts: &Facts<'_>, previous: Option<&MembersStatus>) -> MembersStatus {
+    let members = &facts.members;
+    let registered = match (facts.key_server_view(), previous) {
+        _ if facts.group.spec.external_key_servers.is_some() => small(members.registered),
         (Some(view), _) => small(view.members),
         (None, Some(previous)) => previous.registered,
         (None, None) => 0,

@@ -8,7 +8,10 @@ use crds::member_config::{
 };
 use crds::pod as place;
 use crds::services::Services;
-use crds::v1alpha1::{FailureMode, Flow, GetVpnGroup, GroupMemberSpec, MulticastDelivery};
+use crds::v1alpha1::{
+    ExternalKeyServers, FailureMode, Flow, GetVpnGroup, GroupMemberSpec, KeyProtocol,
+    MulticastDelivery, Ordinal,
+};
 
 use crate::flow::{self, ValueError};
 use crate::names;
@@ -17,7 +20,7 @@ use crate::policy::registration;
 /// What a member of one group has to do with it in the place where it runs.
 #[derive(Clone, Debug)]
 pub struct Local {
-    /// Where it registers, in the order of trying.
+    /// Where it registers, in the order of trying. `externalKeyServers` of the group go before this and the next.
     pub key_servers: Vec<SocketAddr>,
     /// Who may be a key server.
     pub key_server_identities: Vec<IdentityConfig>,
@@ -42,9 +45,9 @@ pub fn group_config(
     extend(&mut bypass, &member.bypass);
     let copies = spec.multicast_delivery == MulticastDelivery::HeadEndReplication;
     let source_specific = spec.rekey.is_source_specific();
-    Ok(GroupConfig {
+    let mut config = GroupConfig {
         group_id: u32::try_from(spec.group_id).unwrap_or(u32::MAX),
-        protocol: crds::member_config::KeyProtocol::GIkev2,
+        protocol: KeyProtocol::GIkev2,
         group_address: None,
         key_servers: local.key_servers,
         identity: None,
@@ -59,7 +62,40 @@ pub fn group_config(
             .rekey_sources
             .filter(|_| source_specific)
             .unwrap_or_default(),
-    })
+    };
+    if let Some(external) = &spec.external_key_servers {
+        let name = |name: &String| IdentityConfig {
+            kind: IdentityKind::Fqdn,
+            value: name.clone(),
+        };
+        config.protocol = external.protocol;
+        config.key_servers = external_key_servers(external, member);
+        config.key_server_identities = external.hostnames.iter().map(name).collect();
+        let address = external.group_address.as_ref();
+        config.group_address = address.and_then(|address| address.parse().ok());
+        config
+            .proposals
+            .take_if(|_| external.protocol == KeyProtocol::Gdoi);
+    }
+    Ok(config)
+}
+
+/// Where `member` registers, in its own order as far as it has one.
+pub fn external_key_servers(
+    external: &ExternalKeyServers,
+    member: &GroupMemberSpec,
+) -> Vec<SocketAddr> {
+    let mut numbered: Vec<_> = (0..).map(Ordinal).zip(&external.addresses).collect();
+    let place = |ordinal: &Ordinal| member.key_server_order.iter().position(|it| it == ordinal);
+    numbered.sort_by_key(|(ordinal, _)| place(ordinal).unwrap_or(usize::MAX));
+    // The API server has checked both.
+    let at = |address: &str| {
+        Some(SocketAddr::new(
+            address.parse().ok()?,
+            external.port.try_into().ok()?,
+        ))
+    };
+    numbered.iter().filter_map(|(_, it)| at(it)).collect()
 }
 
 /// A member's configuration as far as its GroupMembers decide, wherever it runs: the rest is as by default.

@@ -1,13 +1,19 @@
 //! What rules have to do with Services, whoever is behind these.
 
 use std::borrow::Borrow;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crds::v1alpha1::{Action, GroupMember, SecurityAssociation};
 use ipnet::IpNet;
 
 use crate::flow::prefix;
 use crate::member::Surroundings;
+
+/// Every address of both IP versions.
+pub const ALL_NETWORKS: [IpNet; 2] = [
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0),
+];
 
 /// The networks that rules name, whatever is done there: once a packet has the address of an endpoint, the whole list
 /// decides about it.

@@ -58,7 +58,8 @@ impl Membership {
             Protocol::Gdoi(names) => {
                 let Some(config) = self.gdoi_config(names) else {
                     let kind = FailureKind::AuthenticationFailed;
-                    let cause = "GDOI needs a pre-shared key".to_owned();
+                    let cause =
+                        "GDOI needs a pre-shared key, or a certificate with an RSA key".to_owned();
                     return self.fail_attempt(now, remote, kind, cause, entropy);
                 };
                 let it = gdoi::initiator::Initiator::new(config, local, remote, now, entropy);

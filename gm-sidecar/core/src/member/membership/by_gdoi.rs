@@ -14,8 +14,9 @@ use gdoi::push::receiver::{Accepted, Received};
 use gdoi::wire::{ExchangeType, GroupPolicy, NotifyType, Traffic};
 use gikev2::Entropy;
 use gikev2::exchange::authentication::Credentials;
+use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
 use gikev2::exchange::delivery::Deletes;
-use gikev2::initiator::Refusal;
+use gikev2::initiator::{NatTraversal, Refusal};
 use gikev2::wire::{Direction, GroupSecurityAssociation};
 
 use super::Membership;
@@ -26,12 +27,18 @@ use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::settings::GdoiNames;
 
 impl Membership {
-    /// `None` without a pre-shared key.
+    /// `None` with a certificate that is of no use for GDOI.
     pub(super) fn gdoi_config(&self, names: &GdoiNames) -> Option<Config> {
-        let Credentials::PreSharedKey(key) = &self.settings.credentials else {
-            return None;
+        let (settings, group) = (&self.settings, names.group.clone());
+        let mut config = match &settings.credentials {
+            Credentials::PreSharedKey(key) => Config::new(key.duplicate(), group),
+            // The time comes with each datagram.
+            Credentials::Certificate(_) => {
+                Config::with_certificate(settings.gdoi_certificate.clone()?, 0, group)
+            }
         };
-        let mut config = Config::new(key.duplicate(), names.group.clone());
+        let traverses = settings.nat_traversal != NatTraversal::Disabled;
+        config.nat_traversal_port = traverses.then_some(NAT_TRAVERSAL_PORT);
         config.identity.clone_from(&names.member);
         config.key_server_identities.clone_from(&names.key_servers);
         config.retransmission = self.patience();
@@ -60,6 +67,10 @@ impl Membership {
                 };
                 session.registering = false;
                 let local = session.initiator.local();
+                let proposal = match &session.initiator {
+                    Initiator::Gdoi(initiator) => initiator.proposal(),
+                    Initiator::GIkev2(_) => None,
+                };
                 let kek = registration.policy.kek.iter();
                 let numbers: Vec<u16> = kek.flat_map(|kek| kek.ignored.clone()).collect();
                 if !numbers.is_empty() {
@@ -67,7 +78,7 @@ impl Membership {
                         .push_back(MemberEventKind::AttributesIgnored { numbers });
                 }
                 let gsa = terms::gsa(&registration.policy, registration.keys.sender_ids.as_ref());
-                let registration = Registration::Gdoi(registration, gsa);
+                let registration = Registration::Gdoi(registration, gsa, proposal);
                 self.note_path(now, local);
                 self.handle_registered(now, local, key_server, registration, entropy);
             }
@@ -242,6 +253,9 @@ fn traffic(policy: &GroupPolicy) -> impl Iterator<Item = Traffic> {
 
 /// Key servers meet most failures with silence, so the message that stayed unanswered must tell.
 fn kind(error: &InitiatorError) -> FailureKind {
+    if let InitiatorError::KeyServerProof(_) = error {
+        return FailureKind::AuthenticationFailed;
+    }
     let InitiatorError::NoAnswer {
         exchange,
         message,

@@ -4,9 +4,10 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use gikev2::exchange::proposal::IkeProposal;
 use gikev2::wire::{GroupSecurityAssociation, Identification, Spi};
 use gikev2::{Entropy, Secret, Transmit};
+
+use crate::member::settings::proposal_name;
 
 /// The same words for both protocols.
 macro_rules! either {
@@ -44,7 +45,10 @@ impl Initiator {
             Self::GIkev2(it) => {
                 it.handle_datagram(now, unix_time, local, remote, datagram, entropy);
             }
-            Self::Gdoi(it) => it.handle_datagram(now, local, remote, datagram, entropy),
+            Self::Gdoi(it) => {
+                it.set_unix_time(unix_time);
+                it.handle_datagram(now, local, remote, datagram, entropy);
+            }
         }
     }
 
@@ -80,15 +84,19 @@ impl Initiator {
 /// What a key server granted.
 pub(super) enum Registration {
     GIkev2(Box<gikev2::initiator::Registration>),
-    /// With its policy in the terms of G-IKEv2.
-    Gdoi(Box<gdoi::initiator::Registration>, GroupSecurityAssociation),
+    /// With its policy in the terms of G-IKEv2, and what protected it.
+    Gdoi(
+        Box<gdoi::initiator::Registration>,
+        GroupSecurityAssociation,
+        Option<gdoi::phase1::Proposal>,
+    ),
 }
 
 impl Registration {
     pub(super) fn gsa(&self) -> &GroupSecurityAssociation {
         match self {
             Self::GIkev2(it) => &it.gsa,
-            Self::Gdoi(_, gsa) => gsa,
+            Self::Gdoi(_, gsa, _) => gsa,
         }
     }
 
@@ -96,7 +104,7 @@ impl Registration {
     pub(super) fn key(&self, spi: Spi) -> Option<&Secret> {
         match self {
             Self::GIkev2(it) => it.data.iter().find(|key| key.0 == spi).map(|key| &key.1),
-            Self::Gdoi(it, _) => {
+            Self::Gdoi(it, ..) => {
                 let key = it.keys.teks.iter().find(|key| key.spi == spi);
                 key.map(|key| &key.encryption)
             }
@@ -106,14 +114,14 @@ impl Registration {
     pub(super) fn sender_ids(&self) -> &[u32] {
         match self {
             Self::GIkev2(it) => &it.sender_ids,
-            Self::Gdoi(it, _) => it.keys.sender_ids.as_ref().map_or(&[], |ids| &ids.values),
+            Self::Gdoi(it, ..) => it.keys.sender_ids.as_ref().map_or(&[], |ids| &ids.values),
         }
     }
 
     pub(super) fn has_rekey_sa(&self) -> bool {
         match self {
             Self::GIkev2(it) => it.rekey.is_some(),
-            Self::Gdoi(it, _) => it.keys.kek.is_some(),
+            Self::Gdoi(it, ..) => it.keys.kek.is_some(),
         }
     }
 
@@ -121,14 +129,14 @@ impl Registration {
     pub(super) fn peer(&self) -> &Identification {
         match self {
             Self::GIkev2(it) => &it.peer,
-            Self::Gdoi(it, _) => &it.peer,
+            Self::Gdoi(it, ..) => &it.peer,
         }
     }
 
-    pub(super) fn proposal(&self) -> Option<IkeProposal> {
+    pub(super) fn proposal(&self) -> Option<String> {
         match self {
-            Self::GIkev2(it) => Some(it.proposal),
-            Self::Gdoi(..) => None,
+            Self::GIkev2(it) => Some(it.proposal.to_string()),
+            Self::Gdoi(.., proposal) => proposal.as_ref().map(proposal_name),
         }
     }
 
@@ -147,14 +155,14 @@ impl Registration {
             }
             // Key servers with another KEK may not know of each other. Under the TEKs that the earlier ones still send, our
             // new Sender-IDs would be those of other members.
-            (Self::Gdoi(it, _), Some(Receiver::Gdoi(known))) if goes_on && known.knows(it) => {
+            (Self::Gdoi(it, ..), Some(Receiver::Gdoi(known))) if goes_on && known.knows(it) => {
                 known.handle_registration(now, it).map_err(text)?;
             }
             (Self::GIkev2(it), _) => {
                 let new = gikev2::rekey::receiver::Receiver::from_registration(now, it);
                 *receiver = new.map_err(text)?.map(Box::new).map(Receiver::GIkev2);
             }
-            (Self::Gdoi(it, _), _) => {
+            (Self::Gdoi(it, ..), _) => {
                 let new = gdoi::push::receiver::Receiver::from_registration(now, it);
                 *receiver = new.map_err(text)?.map(Box::new).map(Receiver::Gdoi);
             }
@@ -218,7 +226,7 @@ impl Receiver {
     pub(super) fn is_ahead_of(&self, registration: &Registration) -> bool {
         match (self, registration) {
             (Self::GIkev2(it), Registration::GIkev2(registration)) => it.is_ahead_of(registration),
-            (Self::Gdoi(it), Registration::Gdoi(registration, _)) => it.is_ahead_of(registration),
+            (Self::Gdoi(it), Registration::Gdoi(registration, ..)) => it.is_ahead_of(registration),
             _ => false,
         }
     }

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use crds::member_config::MemberDirection;
 use gdoi::wire::Traffic;
 use gikev2::Entropy;
 use gikev2::initiator::{Event, Initiator, InitiatorError, Refusal};
@@ -170,6 +171,15 @@ impl Membership {
                 // A group that was just made reaches its key servers soon.
                 false,
             ),
+            Refusal::AuthorizationFailed
+                if self.settings.direction == MemberDirection::InboundOnly =>
+            {
+                (
+                    "we are not authorised for this group, or not as a sender; a member that only receives also asks for a Sender-ID, because it needs their width to detect replays",
+                    FailureKind::NotAuthorized,
+                    true,
+                )
+            }
             Refusal::AuthorizationFailed => (
                 "we are not authorised for this group",
                 FailureKind::NotAuthorized,

@@ -71,6 +71,8 @@ pub struct Host<'a> {
 pub struct Members {
     /// Pods with a sidecar for this group, and members outside the cluster that are registered.
     pub expected: usize,
+    /// Pods of those that are registered.
+    pub registered: usize,
     /// Pods of those that have had the time to register, and are not registered.
     pub missing: usize,
     /// Pods with an older sidecar.
@@ -97,6 +99,7 @@ impl Members {
     ) {
         let image = pod.sidecar_image.as_deref();
         self.expected += 1;
+        self.registered += usize::from(registered);
         self.missing += usize::from(!registered && !pod.is_new(now));
         self.outdated += usize::from(image.is_some_and(|image| image != sidecar_image));
         if let Some(report) = report {

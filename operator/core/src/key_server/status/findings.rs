@@ -1,6 +1,6 @@
 //! What holds for a group, and why or why not.
 
-use crds::v1alpha1::WithoutQuorum;
+use crds::v1alpha1::{KeyProtocol, WithoutQuorum};
 
 use super::facts::{Facts, Host};
 use crate::conditions::{Finding, Holds, PAUSED, READY, RECONCILING, STALLED};
@@ -42,12 +42,16 @@ const OVERDUE_MS: u64 = 60_000;
 
 /// All findings, the summary first.
 pub(super) fn all(facts: &Facts<'_>) -> Vec<Finding> {
-    let parts = vec![
-        key_servers_available(facts),
-        policy_accepted(facts),
-        signing_key_ready(facts),
-        keys_current(facts),
-    ];
+    let parts = match facts.group.spec.external_key_servers {
+        // Only their members hear from them.
+        Some(_) => Vec::new(),
+        None => vec![
+            key_servers_available(facts),
+            policy_accepted(facts),
+            signing_key_ready(facts),
+            keys_current(facts),
+        ],
+    };
     let stalled = stalled(facts);
     let paused = facts.paused.then(|| {
         Finding::new(
@@ -115,6 +119,12 @@ fn ready(facts: &Facts<'_>, parts: &[Finding], stalled: Option<&Finding>) -> Fin
                 ),
             )
         }
+        None if facts.group.spec.external_key_servers.is_some() => Finding::new(
+            READY,
+            true,
+            "ExternalKeyServers",
+            "members register with key servers that the operator does not watch",
+        ),
         _ => Finding::new(READY, true, "Ready", "the group is served"),
     }
 }
@@ -420,6 +430,16 @@ fn left_behind(facts: &Facts<'_>) -> Option<Finding> {
 }
 
 fn security_reduced(facts: &Facts<'_>) -> Option<Finding> {
+    let external = facts.group.spec.external_key_servers.as_ref();
+    if external.is_some_and(|it| it.protocol == KeyProtocol::Gdoi) {
+        let message = "the key servers speak GDOI: members do not detect replayed packets, and registration has no protection against quantum computers";
+        return Some(Finding::new(
+            SECURITY_REDUCED,
+            true,
+            "GDOIKeyServers",
+            message,
+        ));
+    }
     let losses = &facts.policy.as_ref()?.gdoi_losses;
     (!losses.is_empty()).then(|| {
         let message = format!("`registration.gdoi` admits GDOI: {}", losses.join("; "));

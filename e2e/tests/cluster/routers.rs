@@ -1,0 +1,272 @@
+//! GDOI in a cluster, as the pages for users say: routers at its key servers, and pods at key servers that are not their operator's.
+
+#[path = "../../../gdoi/tests/all/support/peers.rs"]
+mod peers;
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+use std::time::Duration;
+
+use e2e::cluster::{Cluster, ClusterWatch, Namespace, PodNetwork, ip, member_pod, pod_network};
+use e2e::traffic::{Plan, Traffic};
+use e2e_cluster::network::CONTROL;
+use processes::Daemon;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::NODES;
+use crate::command_line::Plugin;
+use crate::pre_shared_keys::blocks;
+
+const LIMIT: Duration = Duration::from_secs(400);
+const ROUTERS: &str = include_str!("../../../docs/how-to/routers.md");
+const THEIR_KEY_SERVERS: &str = include_str!("../../../docs/how-to/gdoi-key-servers.md");
+const KEY: &str = "a-secret-for-tests";
+const KEY_SERVERS: [&str; 3] = ["wan-ks-0", "wan-ks-1", "wan-ks-2"];
+/// What a load balancer would give the first key server.
+const BALANCED: &str = "192.0.2.10";
+
+fn set_keys(space: &Namespace<'_>, entries: &[&str]) {
+    let entries = entries
+        .iter()
+        .map(|it| ((*it).to_owned(), json!(hex::encode(KEY))));
+    let secret = json!({
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "metadata": { "name": "wan-keys" },
+        "stringData": Value::Object(entries.collect()),
+    });
+    space.apply(&secret.to_string()).expect("applied");
+}
+
+fn start_pod(space: &Namespace<'_>, name: &str, group: &str, node: &str) {
+    let pod = member_pod(name, group, node, &["sleep", "86400"], "");
+    space.apply(&pod).expect("applied");
+}
+
+/// The group of the page with a Service for each key server; the addresses of these within the cluster.
+fn serve(space: &Namespace<'_>) -> [String; 3] {
+    let blocks = blocks(ROUTERS, space, "yaml");
+    let [group, service] = blocks.as_slice() else {
+        panic!("the page has other objects: {blocks:?}");
+    };
+    let pods = "  podSelector: { matchLabels: { app.kubernetes.io/part-of: wan } }\n";
+    let group = group.replace("10.0.0.0/8", &pod_network()) + pods;
+    set_keys(space, &["key"]);
+    space.apply(&group).expect("applied");
+    KEY_SERVERS.map(|name| {
+        space
+            .apply(&service.replace("wan-ks-0", name))
+            .expect("applied");
+        let service = space.json(&["service", name]).expect("made");
+        service["spec"]["clusterIP"]
+            .as_str()
+            .expect("an address")
+            .to_owned()
+    })
+}
+
+/// Has the kubelets hand on the Secret at once, and waits until all key servers have read it.
+fn wait_for_keys(space: &Namespace<'_>) {
+    let mut round = 0;
+    Cluster::wait_for("the key servers to have the keys", LIMIT, || {
+        round += 1;
+        let mut waiting = 0;
+        for name in KEY_SERVERS {
+            if !space.kubectl(&["logs", name])?.contains("new credentials") {
+                space.kubectl(&[
+                    "annotate",
+                    "--overwrite",
+                    "pod",
+                    name,
+                    &format!("e2e={round}"),
+                ])?;
+                waiting += 1;
+            }
+        }
+        Ok((waiting == 0).then_some(()))
+    })
+    .expect("loaded");
+}
+
+/// Cisco's reference implementation outside of the nodes.
+struct Router {
+    _process: Daemon,
+    folder: TempDir,
+}
+
+impl Router {
+    /// `None` where there is none.
+    fn start(space: &Namespace<'_>) -> Option<Self> {
+        let peers = peers::peers()?;
+        let folder = tempfile::tempdir().expect("a directory");
+        let home = folder.path();
+        processes::run(Command::new(peers.join("build.sh")).arg(home)).expect("built");
+        let status = json!({ "status": { "loadBalancer": { "ingress": [{ "ip": BALANCED }] } } });
+        let patch = [
+            "patch",
+            "service",
+            KEY_SERVERS[0],
+            "--subresource=status",
+            "-p",
+            &status.to_string(),
+        ];
+        space.kubectl(&patch).expect("an address");
+        let pod = space.json(&["pod", KEY_SERVERS[0]]).expect("a pod");
+        let node = pod["status"]["hostIP"].as_str().expect("its node");
+        let outside = e2e_cluster::names::of(&space.cluster.place, "control");
+        let route = ["route", "replace", BALANCED, "via", node];
+        processes::run(processes::inside(&outside, "ip").args(route)).expect("a route");
+        let inside = e2e_cluster::names::of(
+            &space.cluster.place,
+            pod["spec"]["nodeName"].as_str().expect("its node"),
+        );
+        // The node would remember a first packet as one that it does not translate.
+        Cluster::wait_for("the node to know the address", LIMIT, || {
+            let rules =
+                processes::run(processes::inside(&inside, "nft").args(["list", "ruleset"]))?;
+            Ok(rules.contains(BALANCED).then_some(()))
+        })
+        .expect("known");
+        let text = fs::read_to_string(peers.join("config/member-1.conf")).expect("its own");
+        let text = text
+            .replace("10.99.0.11", &CONTROL.to_string())
+            .replace("10.99.0.1", BALANCED)
+            .replace("1234", "200");
+        fs::write(home.join("conf"), text).expect("written");
+        // It refuses files that others can read.
+        fs::set_permissions(home.join("conf"), Permissions::from_mode(0o600)).expect("ours");
+        let mut command = processes::inside(&outside, home.join("gdoid"));
+        command.args(["-n", "-d", "-p848", "-DA=99", "-ffifo", "-cconf"]);
+        let process = Daemon::start(command.current_dir(home), &home.join("log"));
+        Some(Self {
+            _process: process.expect("it starts"),
+            folder,
+        })
+    }
+
+    fn wait_for(&self, words: &str) {
+        Cluster::wait_for(words, LIMIT, || {
+            let log = fs::read(self.folder.path().join("log"))?;
+            Ok(String::from_utf8_lossy(&log).contains(words).then_some(()))
+        })
+        .expect("in the router's log");
+    }
+}
+
+#[test]
+#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+fn routers_and_pods_with_external_key_servers_share_the_keys_of_a_group_through_rekeys() {
+    let cluster = Cluster::running().expect("a cluster");
+    let [home, away] = ["e2e-routers", "e2e-external"]
+        .map(|it| Namespace::new(&cluster, it).expect("a namespace"));
+    let addresses = serve(&home).join(", ");
+    start_pod(&home, "native", "wan", NODES[0]);
+
+    // To the other namespace these key servers are somebody else's.
+    let by_gdoi = blocks(THEIR_KEY_SERVERS, &away, "yaml")[1]
+        .replace("1234", "200")
+        .replace("192.0.2.10, 192.0.2.11", &addresses);
+    let hostnames = format!(
+        "hostnames: [{}]",
+        crds::pod::key_server_identity("wan-ks", &home.name)
+    );
+    let by_gikev2 = by_gdoi
+        .replace("wan\n", "modern\n")
+        .replace("protocol: GDOI", &hostnames);
+    set_keys(&away, &["key"]);
+    away.apply(&format!("{by_gdoi}---\n{by_gikev2}"))
+        .expect("applied");
+    away.group_ready("modern", LIMIT).expect("accepted");
+    start_pod(&away, "guest", "wan", NODES[1]);
+    start_pod(&away, "modern", "modern", NODES[1]);
+    let has_address = || ip(&away.json(&["pod", "guest"])?).map(Some);
+    let guest = Cluster::wait_for("an address", LIMIT, has_address).expect("a network");
+    home.group_ready("wan", LIMIT).expect("served");
+    let modern = crds::pod::identity("modern", &away.name);
+    set_keys(
+        &home,
+        &["key", &guest.to_string(), &modern, &CONTROL.to_string()],
+    );
+    wait_for_keys(&home);
+    let router = Router::start(&home);
+
+    let pods = [(&home, "native"), (&away, "guest"), (&away, "modern")];
+    let ends = pods.map(|(space, pod)| {
+        let address = space.pod_ready(pod, LIMIT).expect("ready");
+        let network = PodNetwork::of(&cluster, &space.name, pod).expect("its network");
+        (network, address)
+    });
+    let group_of = |(space, pod): (&Namespace<'_>, &str)| {
+        space.member_state(pod).map(|mut it| it["groups"][0].take())
+    };
+    let protocols = pods.map(|pod| group_of(pod).expect("a state")["protocol"].take());
+    assert_eq!(protocols, ["G-IKEv2", "GDOI", "G-IKEv2"]);
+    router
+        .iter()
+        .for_each(|it| it.wait_for("DONE WITH PHASE 2"));
+
+    let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
+    watch.protect(ends.iter().map(|end| end.1));
+    let flows = [(0, 1), (1, 2), (2, 0)].map(|(from, to)| {
+        let [from, to] = [from, to].map(|end: usize| (ends[end].0.name.clone(), ends[end].1));
+        let plan = Plan {
+            from,
+            to,
+            port: 7000,
+            rate: 200,
+            size: 200,
+        };
+        Traffic::start(&plan).expect("traffic")
+    });
+    let plugin = Plugin::new(&home);
+    for rekey in 1..=2 {
+        plugin.succeeds(&["rekey", "wan"]);
+        for pod in pods {
+            let accepted =
+                || Ok((group_of(pod)?["rekeysAccepted"].as_u64() >= Some(rekey)).then_some(()));
+            Cluster::wait_for("the rekey", LIMIT, accepted).expect(pod.1);
+        }
+        router
+            .iter()
+            .for_each(|it| it.wait_for(&format!("SENT ACK of SEQ # {rekey}")));
+    }
+    // Longer than members take to change to the new key.
+    let before = flows[0].sent();
+    let carried = || Ok((flows[0].sent() > before + 1500).then_some(()));
+    Cluster::wait_for("traffic", LIMIT, carried).expect("sent");
+    let reports = flows.map(|flow| flow.stop().expect("a report"));
+    let seen = watch.finish().expect("a whole capture");
+    println!(
+        "{reports:?}; {} ESP packets, {} unencrypted",
+        seen.esp, seen.clear
+    );
+    assert!(reports.iter().all(|it| it.lost() == 0), "{reports:?}");
+    assert!(seen.esp > 1500 && seen.clear == 0, "{seen:?}");
+    assert_eq!(group_of(pods[1]).expect("a state")["registrations"], 1);
+    let members = plugin.json(&["members", "wan"]).to_string();
+    assert_eq!(
+        members.contains(&format!("Address:{CONTROL}")),
+        router.is_some(),
+        "{members}"
+    );
+
+    Cluster::wait_for("the pod to be counted", LIMIT, || {
+        let status = away.group_ready("wan", LIMIT)?;
+        Ok((status["members"]["summary"] == "1/1").then_some(()))
+    })
+    .expect("a status");
+    let plugin = Plugin::new(&away);
+    assert!(plugin.succeeds(&["encrypt-status"]).contains("guest"));
+    let (_, said, _) = plugin.run(&["diagnose"], None);
+    assert!(
+        said.contains("GDOIKeyServers") && !said.contains("NoAnswer"),
+        "{said}"
+    );
+    let (code, _, complained) = plugin.run(&["rekey", "wan"], None);
+    assert!(
+        code == 2 && complained.contains("externalKeyServers"),
+        "{complained}"
+    );
+}
