@@ -131,10 +131,11 @@ impl Shared {
         let Some(packet) = Packet::parse(frame) else {
             return;
         };
-        let esp = packet.protocol == 17
-            && packet
-                .ports
-                .is_some_and(|(from, to)| from == ENCAPSULATED || to == ENCAPSULATED);
+        let esp = packet.protocol == 50
+            || packet.protocol == 17
+                && packet
+                    .ports
+                    .is_some_and(|(from, to)| from == ENCAPSULATED || to == ENCAPSULATED);
         if esp {
             self.first_esp
                 .lock()

@@ -24,8 +24,6 @@ const ROUTERS: &str = include_str!("../../../docs/how-to/routers.md");
 const THEIR_KEY_SERVERS: &str = include_str!("../../../docs/how-to/gdoi-key-servers.md");
 const KEY: &str = "a-secret-for-tests";
 const KEY_SERVERS: [&str; 3] = ["wan-ks-0", "wan-ks-1", "wan-ks-2"];
-/// What a load balancer would give the first key server.
-const BALANCED: &str = "192.0.2.10";
 
 fn set_keys(space: &Namespace<'_>, entries: &[&str]) {
     let entries = entries
@@ -103,7 +101,11 @@ impl Router {
         let folder = tempfile::tempdir().expect("a directory");
         let home = folder.path();
         processes::run(Command::new(peers.join("build.sh")).arg(home)).expect("built");
-        let status = json!({ "status": { "loadBalancer": { "ingress": [{ "ip": BALANCED }] } } });
+        let pod = space.json(&["pod", KEY_SERVERS[0]]).expect("a pod");
+        // What a load balancer would give it. Another in each run: the node remembers where the last one led.
+        let own = pod["status"]["podIP"].as_str().expect("an address");
+        let balanced = &format!("198.18.{}", own.splitn(3, '.').last().expect("IPv4"));
+        let status = json!({ "status": { "loadBalancer": { "ingress": [{ "ip": balanced }] } } });
         let patch = [
             "patch",
             "service",
@@ -113,10 +115,9 @@ impl Router {
             &status.to_string(),
         ];
         space.kubectl(&patch).expect("an address");
-        let pod = space.json(&["pod", KEY_SERVERS[0]]).expect("a pod");
         let node = pod["status"]["hostIP"].as_str().expect("its node");
         let outside = e2e_cluster::names::of(&space.cluster.place, "control");
-        let route = ["route", "replace", BALANCED, "via", node];
+        let route = ["route", "replace", balanced, "via", node];
         processes::run(processes::inside(&outside, "ip").args(route)).expect("a route");
         let inside = e2e_cluster::names::of(
             &space.cluster.place,
@@ -126,13 +127,13 @@ impl Router {
         Cluster::wait_for("the node to know the address", LIMIT, || {
             let rules =
                 processes::run(processes::inside(&inside, "nft").args(["list", "ruleset"]))?;
-            Ok(rules.contains(BALANCED).then_some(()))
+            Ok(rules.contains(balanced).then_some(()))
         })
         .expect("known");
         let text = fs::read_to_string(peers.join("config/member-1.conf")).expect("its own");
         let text = text
             .replace("10.99.0.11", &CONTROL.to_string())
-            .replace("10.99.0.1", BALANCED)
+            .replace("10.99.0.1", balanced)
             .replace("1234", "200");
         fs::write(home.join("conf"), text).expect("written");
         // It refuses files that others can read.
@@ -258,7 +259,11 @@ fn routers_and_pods_with_external_key_servers_share_the_keys_of_a_group_through_
     })
     .expect("a status");
     let plugin = Plugin::new(&away);
-    assert!(plugin.succeeds(&["encrypt-status"]).contains("guest"));
+    assert!(
+        plugin
+            .succeeds(&["encrypt-status", "guest"])
+            .contains("group 200  encrypt")
+    );
     let (_, said, _) = plugin.run(&["diagnose"], None);
     assert!(
         said.contains("GDOIKeyServers") && !said.contains("NoAnswer"),

@@ -263,7 +263,7 @@ async fn rows<T: Serialize>(
 ) -> Result<Vec<Value>, ClusterError> {
     let mut rows = Vec::new();
     for group in groups(connection, name).await? {
-        if group.spec.external_key_servers.is_some() {
+        if name.is_none() && group.spec.external_key_servers.is_some() {
             continue;
         }
         let (own, space) = (group.name_any(), group.namespace().unwrap_or_default());

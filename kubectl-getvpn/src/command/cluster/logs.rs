@@ -11,7 +11,7 @@ use operator_core::labels;
 
 use super::{Session, api};
 use crate::cluster::error::ClusterError;
-use crate::cluster::key_servers::{host_of, pods_of};
+use crate::cluster::key_servers::{host_of, own_key_servers, pods_of};
 use crate::cluster::{member, reference, resources};
 use crate::command::Failure;
 
@@ -51,6 +51,7 @@ impl Session {
             None => {
                 // Also says whether there is such a group.
                 let found = resources::groups(&self.connection, Some(name)).await?;
+                found.iter().try_for_each(own_key_servers)?;
                 let host = found.first().map(host_of).unwrap_or_default();
                 let listed = pods_of(&pods, &host).await?;
                 if listed.is_empty() {

@@ -230,3 +230,22 @@ fn pods_that_are_members_cannot_be_made_key_servers() {
         "InvalidValue GetVpnGroup `voice`: spec.keyServers.podMetadata.annotations: `getvpn.dev/group-members: phones` would make the key servers members; a key server cannot be a member"
     );
 }
+
+#[test]
+fn external_key_servers_take_no_associations_and_bound_what_members_ask_for() {
+    let external = "  externalKeyServers: { protocol: GDOI, addresses: [192.0.2.1, 192.0.2.2] }\n  authentication: { mode: PreSharedKey, preSharedKeySecretRef: { name: psk } }\n";
+    let refused = rejected(&[
+        group("wan", 1, external),
+        everything("wan"),
+        member("fine", "wan", "  keyServerOrder: [1]\n"),
+        member("third", "wan", "  keyServerOrder: [2]\n"),
+        member("translated", "wan", "  natTraversal: Required\n"),
+    ]);
+    let named = refused.iter().filter_map(|it| it.split('`').nth(1));
+    assert_eq!(
+        Vec::from_iter(named),
+        ["wan", "third", "translated"],
+        "{refused:?}"
+    );
+    assert!(refused[0].starts_with("InvalidReference SecurityAssociation"));
+}

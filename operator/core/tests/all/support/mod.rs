@@ -10,7 +10,7 @@ pub(crate) fn load(text: &str) -> Manifests {
 
 /// A group; `more` is added to its spec.
 pub(crate) fn group(name: &str, number: i32, more: &str) -> String {
-    let key_servers = if more.contains("keyServersFrom") {
+    let key_servers = if more.contains("keyServersFrom") || more.contains("externalKeyServers") {
         ""
     } else {
         "  keyServers: {}\n"
