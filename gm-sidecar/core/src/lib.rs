@@ -6,6 +6,7 @@
 
 pub mod backlog;
 pub mod data_plane;
+pub mod delivery_queue;
 pub mod drop_reason;
 pub mod esp;
 pub mod ip;

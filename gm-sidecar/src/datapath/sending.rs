@@ -19,7 +19,7 @@ const BATCH: u32 = 64;
 /// Long packets that are read before one of them leaves: more than come meanwhile, so that the device is soon empty.
 const AHEAD: u32 = 4;
 /// How long memory for a stream's packets is kept after the last packet, in milliseconds.
-const REST: u16 = 1000;
+pub(super) const REST: u16 = 1000;
 /// Pause after a read that failed. Of a device that has gone the kernel says at once, again and again, that there is news.
 const PAUSE: Duration = Duration::from_millis(100);
 
