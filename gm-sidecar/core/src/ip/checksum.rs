@@ -7,14 +7,19 @@
 #[inline]
 pub fn sum(octets: &[u8]) -> u64 {
     let (blocks, rest) = octets.as_chunks::<64>();
-    let mut lanes = [0u64; 8];
+    // Sums of whole words, which wrap, and of their upper halves, which cannot. With checks for overflow this would not become
+    // vector instructions.
+    let (mut whole, mut upper) = ([0u64; 8], [0u64; 8]);
     for block in blocks {
-        let (words, _) = block.as_chunks::<4>();
-        for (at, word) in words.iter().enumerate() {
-            lanes[at % 8] += u64::from(u32::from_ne_bytes(*word));
+        let (words, _) = block.as_chunks::<8>();
+        for ((whole, upper), word) in whole.iter_mut().zip(&mut upper).zip(words) {
+            let word = u64::from_ne_bytes(*word);
+            *whole = whole.wrapping_add(word);
+            *upper = upper.wrapping_add(word >> 32);
         }
     }
-    let mut total: u64 = lanes.iter().sum();
+    let [whole, upper] = [whole, upper].map(|lanes| lanes.into_iter().fold(0, u64::wrapping_add));
+    let mut total = whole.wrapping_sub(upper << 32) + upper;
     let (words, rest) = rest.as_chunks::<4>();
     for word in words {
         total += u64::from(u32::from_ne_bytes(*word));
