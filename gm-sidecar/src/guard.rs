@@ -21,6 +21,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::{Command, Output, Stdio};
 
 use gm_core::member::traffic_plan::TrafficPlan;
+use netlink_packet_netfilter::NetfilterProtoFamily;
+
+use crate::netfilter::lacks_table;
 
 pub use clear::{ClearSource, ClearSources};
 pub use events::{Change, RuleEvents};
@@ -247,6 +250,9 @@ fn table(member: &str) -> String {
 
 /// Removes a table, if there is one.
 pub(crate) fn remove_table(name: &str) -> Result<(), GuardError> {
+    if lacks_table(NetfilterProtoFamily::Inet, name) {
+        return Ok(());
+    }
     nft(&["-f", "-"], &without("inet", name)).map(drop)
 }
 

@@ -4,10 +4,12 @@ use std::io;
 
 use netlink_packet_core::NLM_F_ACK;
 use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage, Tuple};
+use netlink_packet_netfilter::nftables::{NfTablesMessage, TableAttribute, TableMessage};
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
-use netlink_sys::Socket;
+use netlink_sys::protocols::NETLINK_NETFILTER;
+use netlink_sys::{Socket, SocketAddr};
 
 use crate::netlink;
 
@@ -19,6 +21,25 @@ pub(crate) fn send(
 ) -> io::Result<()> {
     let header = NetfilterHeader::new(family, 0, 0);
     netlink::send(socket, NetfilterMessage::new(header, message), flags)
+}
+
+/// A socket for questions.
+pub(crate) fn connect() -> io::Result<Socket> {
+    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    Ok(socket)
+}
+
+/// Whether the kernel says that there is no such table. That takes microseconds, and a run of `nft` milliseconds.
+pub(crate) fn lacks_table(family: NetfilterProtoFamily, name: &str) -> bool {
+    let asked = connect().and_then(|socket| {
+        let attributes = vec![TableAttribute::Name(name.to_owned())];
+        let question = NfTablesMessage::GetTable(TableMessage { attributes });
+        send(&socket, family, question, NLM_F_ACK)?;
+        receive(&socket, drop)
+    });
+    asked.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 /// Has the kernel forget a connection, by what its client sends. One that ended by itself is forgotten already.

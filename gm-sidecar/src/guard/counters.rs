@@ -7,9 +7,8 @@ use std::io;
 use netlink_packet_core::{DefaultNla, NLM_F_DUMP, Nla};
 use netlink_packet_netfilter::nftables::NfTablesMessage;
 use netlink_packet_netfilter::{NetfilterMessageInner, NetfilterProtoFamily};
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 
-use crate::netfilter::{receive, send};
+use crate::netfilter::{connect, receive, send};
 
 /// Parts of an object, and the kind that counts, from the kernel's `linux/netfilter/nf_tables.h`.
 const TABLE: u16 = 1;
@@ -22,9 +21,7 @@ const PACKETS: u16 = 2;
 
 /// Packets by the name of the counter; nothing when there is no such table.
 pub(super) fn read(table: &str) -> io::Result<BTreeMap<String, u64>> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
+    let socket = connect()?;
     let question = NfTablesMessage::GetObject(vec![
         DefaultNla::new(TABLE, [table.as_bytes(), &[0]].concat()),
         DefaultNla::new(KIND, COUNTER.to_be_bytes().to_vec()),

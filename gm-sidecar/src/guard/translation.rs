@@ -13,10 +13,9 @@ use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Tuple,
 };
 use netlink_packet_netfilter::{NetfilterMessageInner, NetfilterProtoFamily};
-use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 
 use super::{GuardError, nft, remove_table, table, without};
-use crate::netfilter::{self, receive, send};
+use crate::netfilter::{self, connect, receive, send};
 
 /// UDP port of ESP in UDP (RFC 3948 §2.1).
 const ESP_IN_UDP_PORT: u16 = 4500;
@@ -59,9 +58,7 @@ pub fn keep_addresses(member: &str, mark: u32) -> Result<(), GuardError> {
 /// Forgets which encrypted packets were given another address before there was an exemption: the kernel goes on with that as
 /// long as packets come. Answers how many flows there were.
 fn forget_translated() -> io::Result<usize> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
+    let socket = connect()?;
     let all = ConntrackMessage::Get(Vec::new());
     send(&socket, NetfilterProtoFamily::Unspec, all, NLM_F_DUMP)?;
     let mut translated = Vec::new();

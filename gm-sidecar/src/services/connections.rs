@@ -15,9 +15,9 @@ use netlink_packet_netfilter::conntrack::{
     ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Tuple,
 };
 use netlink_packet_netfilter::{NetfilterMessageInner, NetfilterProtoFamily};
-use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
+use netlink_sys::Socket;
 
-use crate::netfilter::{self, receive, send};
+use crate::netfilter::{self, connect, receive, send};
 
 /// Endpoints by the address and port that clients send to.
 type Places = BTreeMap<SocketAddr, BTreeSet<SocketAddr>>;
@@ -41,9 +41,7 @@ pub(super) fn forget_stale(before: &Services, services: &Services) -> io::Result
     if places.is_empty() {
         return Ok(0);
     }
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    socket.connect(&netlink_sys::SocketAddr::new(0, 0))?;
+    let socket = connect()?;
     let mut stale = udp_connections(&socket)?;
     stale.retain(|connection| {
         places
