@@ -110,8 +110,10 @@ type Paths = (Vec<(DataPath, Option<Installed>)>, Vec<Missing>);
 
 fn paths(arguments: &Arguments, shutdown: &Shutdown) -> Result<Paths> {
     let mut paths = vec![(DataPath::Veth, None), (DataPath::Getvpn, None)];
-    if !arguments.quick {
+    if !arguments.quick || arguments.rounds.is_some_and(|rounds| rounds > 1) {
         paths.push((DataPath::GetvpnRaw, None));
+    }
+    if !arguments.quick {
         paths.push((DataPath::GetvpnTwoQueues, None));
     }
     let mut missing = Vec::new();
