@@ -240,7 +240,7 @@ fn a_broken_rule_is_told_with_its_line() {
     assert_eq!(
         messages(&GROUP.replace("  keyServers: {}\n", "")),
         [
-            "vpn.yaml:5: document 1 (GetVpnGroup voice): spec: exactly one of `keyServers` or `keyServersFrom` must be set"
+            "vpn.yaml:5: document 1 (GetVpnGroup voice): spec: exactly one of `keyServers`, `keyServersFrom` or `externalKeyServers` must be set"
         ]
     );
 }

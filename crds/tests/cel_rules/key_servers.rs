@@ -222,8 +222,8 @@ fn external_key_servers_are_named_as_their_protocol_needs() {
             &[protocol.clone(), names("*.example")],
             &[protocol.clone(), address.clone()],
             &[
-                "spec.externalKeyServers.hostnames: `hostnames` must be set when `protocol` is 'G-IKEv2'",
                 "spec.externalKeyServers.groupAddress: `groupAddress` may be set only when `protocol` is 'GDOI'",
+                "spec.externalKeyServers.hostnames: `hostnames` must be set when `protocol` is 'G-IKEv2'",
             ],
         ),
         case(
