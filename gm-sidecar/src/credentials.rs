@@ -313,7 +313,8 @@ groups:
         };
         let good = issue("edge.example", 2030);
         assert!(doubts(&good, &good).expect("usable").is_empty());
-        let by_gdoi = Config::parse(&format!("{text}  protocol: GDOI\n"), &home.join("gm.yaml"));
+        write("gdoi.yaml", &format!("{text}  protocol: GDOI\n"));
+        let by_gdoi = Config::load(&home.join("gdoi.yaml"));
         let error = group_settings(&by_gdoi.expect("valid"))
             .err()
             .expect("no RSA key");
