@@ -53,7 +53,8 @@ pub fn manifest(kind: Kind) -> Value {
     {
         describe_envelope(properties, kind);
     }
-    sorted(manifest)
+    manifest.sort_all_objects();
+    manifest
 }
 
 impl Kind {
@@ -68,12 +69,7 @@ impl Kind {
                     .expect("the derive gives every definition one version with a schema")
             })
         });
-        let [group, association, member] = &*SCHEMAS;
-        match self {
-            Self::GetVpnGroup => group,
-            Self::SecurityAssociation => association,
-            Self::GroupMember => member,
-        }
+        &SCHEMAS[self as usize]
     }
 }
 
@@ -164,20 +160,4 @@ pub(crate) fn exact_integer(float: f64) -> Option<i64> {
         reason = "bounded above and below, and whole"
     )]
     (float.fract() == 0.0 && float.abs() <= LIMIT).then_some(float as i64)
-}
-
-/// The same value with the keys of every object in alphabetical order.
-fn sorted(value: Value) -> Value {
-    match value {
-        Value::Object(object) => {
-            let mut entries: Vec<_> = object
-                .into_iter()
-                .map(|(key, value)| (key, sorted(value)))
-                .collect();
-            entries.sort_by(|(one, _), (other, _)| one.cmp(other));
-            Value::Object(entries.into_iter().collect())
-        }
-        Value::Array(items) => Value::Array(items.into_iter().map(sorted).collect()),
-        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value,
-    }
 }

@@ -3,7 +3,6 @@
 //! A machine that loses its power says nothing, and neither does a load balancer that forgot a connection: what was asked there
 //! waits until the kernel gives up, after a quarter of an hour.
 
-use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -27,16 +26,9 @@ impl Default for Patience {
 }
 
 /// The answer did not come.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+#[error("the API server was silent for {0:?}")]
 struct Silent(Duration);
-
-impl fmt::Display for Silent {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "the API server was silent for {:?}", self.0)
-    }
-}
-
-impl std::error::Error for Silent {}
 
 impl<S> Layer<S> for Patience {
     type Service = Patient<S>;

@@ -234,30 +234,14 @@ impl Found {
 
 /// The message for a field nobody knows, with the known one that is most alike.
 fn unknown<'a>(known: impl Iterator<Item = &'a str>, key: &str) -> String {
-    let nearest = known.map(|name| (distance(name, key), name)).min();
+    let distance = |name: &str| strsim::levenshtein(&name.to_lowercase(), &key.to_lowercase());
+    let nearest = known.map(|name| (distance(name), name)).min();
     match nearest {
         Some((distance, name)) if distance <= 1 + key.len() / 4 => {
             format!("unknown field; did you mean `{name}`?")
         }
         _ => "unknown field".to_owned(),
     }
-}
-
-/// Insertions, deletions and replacements that turn one word into the other, without regard to case.
-fn distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.to_lowercase().chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (index, letter) in one.to_lowercase().chars().enumerate() {
-        let mut next = vec![index + 1];
-        for ((position, &replaced), pair) in other.iter().enumerate().zip(row.windows(2)) {
-            let [diagonal, above] = pair else { continue };
-            let left = next.get(position).copied().unwrap_or(usize::MAX - 1);
-            let cost = usize::from(letter != replaced);
-            next.push((diagonal + cost).min(above + 1).min(left + 1));
-        }
-        row = next;
-    }
-    row.last().copied().unwrap_or(0)
 }
 
 fn quoted(value: &Value) -> String {

@@ -97,22 +97,13 @@ fn accept(
     }
     let version = text_of(value, "apiVersion").map_err(|problem| one("apiVersion", problem))?;
     let kind = text_of(value, "kind").map_err(|problem| one("kind", problem))?;
-    let ours = format!("{GROUP}/{VERSION}");
-    if version != ours {
-        return Err(one(
-            "apiVersion",
-            Problem::UnknownVersion {
-                found: version.to_owned(),
-            },
-        ));
+    if version != format!("{GROUP}/{VERSION}") {
+        let found = version.to_owned();
+        return Err(one("apiVersion", Problem::UnknownVersion { found }));
     }
     let Some(kind) = Kind::from_name(kind) else {
-        return Err(one(
-            "kind",
-            Problem::UnknownKind {
-                found: kind.to_owned(),
-            },
-        ));
+        let found = kind.to_owned();
+        return Err(one("kind", Problem::UnknownKind { found }));
     };
     check::create(kind, value).map_err(|violations| {
         violations

@@ -1,7 +1,5 @@
 //! Structured logs on standard error, as text for people or JSON for collectors; and traces for who wants them.
 
-use std::fmt;
-
 use clap::{Args, ValueEnum};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -49,16 +47,9 @@ impl LogArguments {
 }
 
 /// Why logging could not be set up.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct LogError(String);
-
-impl fmt::Display for LogError {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for LogError {}
 
 /// Installs the process-wide log writer, and what makes traces of `program` if there is a collector. Call once, first thing
 /// in `main`.
