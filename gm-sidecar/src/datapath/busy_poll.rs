@@ -34,6 +34,9 @@ const APART: Duration = Duration::from_micros(30);
 /// Octets at most that are one packet and not several that the kernel joined.
 const ONE_PACKET: u64 = 2048;
 
+/// How long memory for a stream's packets is kept after the last packet, in milliseconds.
+const REST: u16 = 1000;
+
 /// How densely packets arrive.
 #[derive(Debug)]
 struct Density {
@@ -143,23 +146,20 @@ impl BusyPoll {
         self.single && self.apart
     }
 
-    /// Waits until one of `sources` is ready.
+    /// Waits until one of `sources` is ready. A thread that holds memory for a stream waits no longer than [`REST`], and gives
+    /// the memory back when the answer is `false`.
     /// Errors: The kernel's answer; an interrupted wait is a wait that ended.
-    pub(super) fn wait(&mut self, sources: &mut [PollFd<'_>]) -> nix::Result<()> {
-        self.wait_for(sources, PollTimeout::NONE)
-    }
-
-    /// The same, or until this time is over.
-    pub(super) fn wait_for(
+    pub(super) fn wait(
         &mut self,
         sources: &mut [PollFd<'_>],
-        longest: PollTimeout,
-    ) -> nix::Result<()> {
+        holds_memory: bool,
+    ) -> nix::Result<bool> {
+        let longest = PollTimeout::from(holds_memory.then_some(REST));
         self.apart = false;
         if self.density.dense && !self.behind {
             thread::sleep(GATHER);
             if poll(sources, PollTimeout::ZERO)? > 0 {
-                return Ok(());
+                return Ok(true);
             }
             self.density.dense = false;
         }
@@ -174,14 +174,14 @@ impl BusyPoll {
         begin: Instant,
         sources: &mut [PollFd<'_>],
         longest: PollTimeout,
-    ) -> nix::Result<()> {
+    ) -> nix::Result<bool> {
         if !self.alone && self.budget.allows_a_look(begin) {
             if look(sources, begin)? {
-                return Ok(());
+                return Ok(true);
             }
             self.budget.spend(begin.elapsed());
         }
-        poll(sources, longest).map(drop)
+        Ok(poll(sources, longest)? > 0)
     }
 }
 
@@ -291,6 +291,6 @@ mod tests {
         assert_eq!(look(&mut sources, Instant::now()), Ok(false));
         event.write(1).expect("room");
         assert_eq!(look(&mut sources, Instant::now()), Ok(true));
-        BusyPoll::new().wait(&mut sources).expect("ready");
+        assert_eq!(BusyPoll::new().wait(&mut sources, false), Ok(true));
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use gm_core::backlog::Backlog;
 use gm_core::sad::Outbound;
 use nix::errno::Errno;
-use nix::poll::{PollFd, PollFlags, PollTimeout};
+use nix::poll::{PollFd, PollFlags};
 
 use super::busy_poll::BusyPoll;
 use super::shared::{Shared, Side};
@@ -18,8 +18,6 @@ use super::wire::Wire;
 const BATCH: u32 = 64;
 /// Long packets that are read before one of them leaves: more than come meanwhile, so that the device is soon empty.
 const AHEAD: u32 = 4;
-/// How long memory for a stream's packets is kept after the last packet, in milliseconds.
-pub(super) const REST: u16 = 1000;
 /// Pause after a read that failed. Of a device that has gone the kernel says at once, again and again, that there is news.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -56,14 +54,8 @@ impl Sender {
         ];
         self.shared.wait_for_beginning();
         while !self.shared.stopping() {
-            let longest = if backlog.is_large() {
-                PollTimeout::from(REST)
-            } else {
-                PollTimeout::NONE
-            };
             // An interrupted wait is a wait that ended.
-            let _ = busy_poll.wait_for(&mut sources, longest);
-            if sources.iter().all(|source| source.any() == Some(false)) {
+            if busy_poll.wait(&mut sources, backlog.is_large()) == Ok(false) {
                 backlog.shrink();
                 continue;
             }
