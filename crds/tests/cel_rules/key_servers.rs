@@ -247,4 +247,9 @@ fn external_key_servers_are_named_as_their_protocol_needs() {
             ],
         ),
     ]);
+    let own = with(&base, "/spec/externalKeyServers", Value::Null);
+    let own = with(&own, "/spec/keyServers", json!({}));
+    let fixed = "spec.externalKeyServers: may not be added to a group that exists, nor removed from it; create the group again under a new name";
+    run_update("added", &own, &own, &base, &[fixed]);
+    run_update("removed", &base, &base, &own, &[fixed]);
 }

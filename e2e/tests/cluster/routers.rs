@@ -269,6 +269,20 @@ fn routers_and_pods_with_external_key_servers_share_the_keys_of_a_group_through_
         said.contains("GDOIKeyServers") && !said.contains("NoAnswer"),
         "{said}"
     );
+    let gateway = crate::gateway::GATEWAY.split("---").next();
+    away.apply(gateway.expect("a GroupMember"))
+        .expect("applied");
+    let file = plugin.json(&["member", "config", "edge"]);
+    let group = &file["groups"][0];
+    assert_eq!(
+        (&group["protocol"], &group["groupID"]),
+        (&"GDOI".into(), &200.into())
+    );
+    let key_servers = addresses.split(", ").map(|it| format!("{it}:848"));
+    assert_eq!(
+        group["keyServers"],
+        key_servers.collect::<serde_json::Value>()
+    );
     let (code, _, complained) = plugin.run(&["rekey", "wan"], None);
     assert!(
         code == 2 && complained.contains("externalKeyServers"),

@@ -84,6 +84,22 @@ fn of_a_group_that_takes_a_member_no_more_only_the_members_own_list_remains_once
 }
 
 #[test]
+fn a_refused_member_that_only_receives_says_that_it_asked_as_a_sender() {
+    for (direction, explains) in [
+        (MemberDirection::InboundOnly, true),
+        (MemberDirection::Inherit, false),
+    ] {
+        let mut own = settings(7, 1);
+        own.direction = direction;
+        let mut world = World::with(vec![own], 1);
+        world.servers[0].refusal = Some(Refusal::AuthorizationFailed);
+        world.run_for(seconds(5));
+        assert!(world.has_event(|event| matches!(event,
+            MemberEventKind::RegistrationFailed { cause, .. } if cause.contains("also asks for a Sender-ID") == explains)));
+    }
+}
+
+#[test]
 fn a_member_of_two_groups_is_closed_until_both_admitted_it() {
     let mut world = World::with(vec![settings(7, 1), settings(8, 1)], 1);
     world.groups.remove(1);
