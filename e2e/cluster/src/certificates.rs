@@ -6,6 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 
+use crate::files;
 use crate::network::{API_SERVICE, CONTROL, Node};
 use crate::place::Place;
 use processes::run;
@@ -13,194 +14,111 @@ use processes::run;
 /// Days for which everything is valid: longer than any test cluster lives.
 const DAYS: &str = "365";
 
-/// Who a certificate speaks for, and how.
-struct Subject<'a> {
-    file: &'a str,
-    name: String,
-    usage: &'a str,
-    alternatives: String,
-}
-
 /// Makes every key, certificate and kubeconfig of a cluster with these nodes.
 pub(crate) fn make(place: &Place, nodes: &[Node]) -> Result<()> {
     let keys = place.keys();
-    fs::create_dir_all(&keys).with_context(|| format!("cannot make {}", keys.display()))?;
+    files::make_directory(&keys)?;
     // Without a configuration of our own, OpenSSL would add the extensions of an authority.
-    fs::write(
-        keys.join("openssl.cnf"),
-        "[req]\ndistinguished_name=dn\n[dn]\n",
-    )?;
-    authority(&keys, "ca", "kubernetes")?;
-    authority(&keys, "front-proxy-ca", "front-proxy")?;
+    let configuration = "[req]\ndistinguished_name=dn\n[dn]\n";
+    fs::write(keys.join("openssl.cnf"), configuration)?;
+    let authority = Authority::new(&keys, "ca", "kubernetes")?;
+    let front_proxy = Authority::new(&keys, "front-proxy-ca", "front-proxy")?;
     run(Command::new("openssl")
         .current_dir(&keys)
         .args(["ecparam", "-name", "prime256v1", "-genkey", "-noout"])
         .args(["-out", "service-account.key"]))?;
 
-    let server = format!(
+    let names = format!(
         "DNS:kubernetes,DNS:kubernetes.default,DNS:kubernetes.default.svc,DNS:kubernetes.default.svc.cluster.local,DNS:localhost,IP:{API_SERVICE},IP:{CONTROL},IP:127.0.0.1"
     );
-    issue(
-        &keys,
-        "ca",
-        &Subject {
-            file: "apiserver",
-            name: "/CN=kube-apiserver".to_owned(),
-            usage: "serverAuth",
-            alternatives: server,
-        },
-    )?;
+    authority.issue("apiserver", "/CN=kube-apiserver", Some(&names))?;
     for (file, name) in [
-        (
-            "apiserver-kubelet-client",
-            "/O=system:masters/CN=kube-apiserver-kubelet-client",
-        ),
-        ("admin", "/O=system:masters/CN=kubernetes-admin"),
-        (
-            "kube-controller-manager",
-            "/CN=system:kube-controller-manager",
-        ),
-        ("kube-scheduler", "/CN=system:kube-scheduler"),
-        ("kube-proxy", "/CN=system:kube-proxy"),
+        ("apiserver-kubelet-client", "kube-apiserver-kubelet-client"),
+        ("admin", "kubernetes-admin"),
     ] {
-        client(&keys, "ca", file, name)?;
+        authority.issue(file, &format!("/O=system:masters/CN={name}"), None)?;
     }
-    client(
-        &keys,
-        "front-proxy-ca",
-        "front-proxy-client",
-        "/CN=front-proxy-client",
-    )?;
-    for node in nodes {
-        client(
-            &keys,
-            "ca",
-            &node.name,
-            &format!("/O=system:nodes/CN=system:node:{}", node.name),
-        )?;
-        issue(
-            &keys,
-            "ca",
-            &Subject {
-                file: &format!("{}-server", node.name),
-                name: format!("/O=system:nodes/CN=system:node:{}", node.name),
-                usage: "serverAuth",
-                alternatives: format!("DNS:{},IP:{}", node.name, node.address),
-            },
-        )?;
+    let programs = ["kube-controller-manager", "kube-scheduler", "kube-proxy"];
+    for program in programs {
+        authority.issue(program, &format!("/CN=system:{program}"), None)?;
+    }
+    front_proxy.issue("front-proxy-client", "/CN=front-proxy-client", None)?;
+    for Node { name, address, .. } in nodes {
+        let subject = format!("/O=system:nodes/CN=system:node:{name}");
+        authority.issue(name, &subject, None)?;
+        let names = format!("DNS:{name},IP:{address}");
+        authority.issue(&format!("{name}-server"), &subject, Some(&names))?;
     }
 
     let inside = format!("https://{CONTROL}:6443");
-    for user in ["kube-controller-manager", "kube-scheduler", "kube-proxy"]
-        .into_iter()
-        .chain(nodes.iter().map(|node| node.name.as_str()))
-    {
-        kubeconfig(
-            place,
-            user,
-            &inside,
-            &keys.join(format!("{user}.kubeconfig")),
-        )?;
+    let kubelets = nodes.iter().map(|node| node.name.as_str());
+    for user in programs.into_iter().chain(kubelets).chain(["admin"]) {
+        let file = keys.join(format!("{user}.kubeconfig"));
+        kubeconfig(place, user, &inside, &file)?;
     }
-    kubeconfig(place, "admin", &inside, &keys.join("admin.kubeconfig"))?;
     let outside = format!("https://127.0.0.1:{}", place.port);
     kubeconfig(place, "admin", &outside, &place.kubeconfig())
 }
 
-fn authority(keys: &Path, file: &str, name: &str) -> Result<()> {
-    run(Command::new("openssl")
-        .current_dir(keys)
-        .args([
-            "req",
-            "-x509",
-            "-config",
-            "openssl.cnf",
-            "-nodes",
-            "-days",
-            DAYS,
-        ])
-        .args(["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"])
-        .args(["-subj", &format!("/CN={name}")])
-        .args(["-addext", "basicConstraints=critical,CA:TRUE"])
-        .args(["-addext", "keyUsage=critical,keyCertSign,cRLSign"])
-        .args([
-            "-keyout",
-            &format!("{file}.key"),
-            "-out",
-            &format!("{file}.crt"),
-        ]))?;
-    Ok(())
+struct Authority<'a> {
+    keys: &'a Path,
+    file: &'a str,
 }
 
-fn client(keys: &Path, authority: &str, file: &str, name: &str) -> Result<()> {
-    issue(
-        keys,
-        authority,
-        &Subject {
-            file,
-            name: name.to_owned(),
-            usage: "clientAuth",
-            alternatives: String::new(),
-        },
-    )
+impl<'a> Authority<'a> {
+    fn new(keys: &'a Path, file: &'a str, name: &str) -> Result<Self> {
+        run(request(keys, file, &format!("/CN={name}"))
+            .args(["-addext", "basicConstraints=critical,CA:TRUE"])
+            .args(["-addext", "keyUsage=critical,keyCertSign,cRLSign"]))?;
+        Ok(Self { keys, file })
+    }
+
+    /// The certificate of a server with these alternative names; without them, that of a client.
+    fn issue(&self, file: &str, subject: &str, server: Option<&str>) -> Result<()> {
+        let mut command = request(self.keys, file, subject);
+        command
+            .args(["-CA", &format!("{}.crt", self.file)])
+            .args(["-CAkey", &format!("{}.key", self.file)])
+            .args(["-addext", "basicConstraints=critical,CA:FALSE"])
+            .args(["-addext", "keyUsage=critical,digitalSignature"]);
+        match server {
+            None => command.args(["-addext", "extendedKeyUsage=clientAuth"]),
+            Some(names) => command
+                .args(["-addext", "extendedKeyUsage=serverAuth"])
+                .args(["-addext", &format!("subjectAltName={names}")]),
+        };
+        run(&mut command)?;
+        Ok(())
+    }
 }
 
-fn issue(keys: &Path, authority: &str, subject: &Subject<'_>) -> Result<()> {
+/// The command that writes a new key and its certificate: add the extensions.
+fn request(keys: &Path, file: &str, subject: &str) -> Command {
     let mut command = Command::new("openssl");
     command
         .current_dir(keys)
-        .args([
-            "req",
-            "-x509",
-            "-config",
-            "openssl.cnf",
-            "-nodes",
-            "-days",
-            DAYS,
-        ])
+        .args(["req", "-x509", "-config", "openssl.cnf", "-nodes"])
         .args(["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"])
-        .args([
-            "-CA",
-            &format!("{authority}.crt"),
-            "-CAkey",
-            &format!("{authority}.key"),
-        ])
-        .args(["-subj", &subject.name])
-        .args(["-addext", "basicConstraints=critical,CA:FALSE"])
-        .args(["-addext", "keyUsage=critical,digitalSignature"])
-        .args(["-addext", &format!("extendedKeyUsage={}", subject.usage)])
-        .args(["-keyout", &format!("{}.key", subject.file)])
-        .args(["-out", &format!("{}.crt", subject.file)]);
-    if !subject.alternatives.is_empty() {
-        command.args([
-            "-addext",
-            &format!("subjectAltName={}", subject.alternatives),
-        ]);
-    }
-    run(&mut command)?;
-    Ok(())
+        .args(["-days", DAYS, "-subj", subject])
+        .args(["-keyout", &format!("{file}.key")])
+        .args(["-out", &format!("{file}.crt")]);
+    command
 }
 
 /// A kubeconfig in JSON, which is YAML too, that holds everything it needs.
 fn kubeconfig(place: &Place, user: &str, server: &str, file: &Path) -> Result<()> {
-    let keys = place.keys();
-    let cluster = place.name();
-    let data = |name: String| -> Result<String> {
-        let path = keys.join(name);
-        let text = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        Ok(base64(&text))
-    };
-    let name = &cluster;
+    let name = place.name();
+    let data = |file: &str| files::read(&place.keys().join(file)).map(|text| base64(&text));
     let config = serde_json::json!({
         "apiVersion": "v1",
         "kind": "Config",
         "clusters": [{"name": name, "cluster": {
             "server": server,
-            "certificate-authority-data": data("ca.crt".to_owned())?,
+            "certificate-authority-data": data("ca.crt")?,
         }}],
         "users": [{"name": user, "user": {
-            "client-certificate-data": data(format!("{user}.crt"))?,
-            "client-key-data": data(format!("{user}.key"))?,
+            "client-certificate-data": data(&format!("{user}.crt"))?,
+            "client-key-data": data(&format!("{user}.key"))?,
         }}],
         "contexts": [{"name": name, "context": {"cluster": name, "user": user}}],
         "current-context": name,

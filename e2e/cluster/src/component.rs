@@ -4,7 +4,6 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
@@ -12,7 +11,7 @@ use anyhow::{Result, bail};
 use crate::machine::Machine;
 use crate::place::Place;
 use crate::record::Records;
-use processes::tail_of;
+use processes::{run, tail_of};
 
 /// How many times longer than its limit says a program may take: the limits are for a machine that does nothing else.
 const BUSY: u32 = 4;
@@ -63,6 +62,11 @@ impl Component {
         self
     }
 
+    /// Adds `--option=file`.
+    pub(crate) fn file(self, name: &str, file: PathBuf) -> Self {
+        self.option(name, &file.display().to_string())
+    }
+
     /// Adds an option without a value.
     pub(crate) fn flag(mut self, name: &str) -> Self {
         self.arguments.push(name.to_owned());
@@ -110,13 +114,8 @@ impl Component {
         if self.is_alive(records) {
             return Ok(false);
         }
-        machine.spawn(
-            records,
-            &place.log(&self.log_name()),
-            self.name,
-            &self.program,
-            &self.arguments,
-        )?;
+        let log = place.log(&self.log_name());
+        machine.spawn(records, &log, self.name, &self.program, &self.arguments)?;
         Ok(true)
     }
 
@@ -128,26 +127,18 @@ impl Component {
         machine: &Machine,
     ) -> Result<()> {
         let (start, limit) = (Instant::now(), self.limit * BUSY);
-        let log = place.log(&self.log_name());
+        let name = self.log_name();
+        let log = place.log(&name);
+        let said = || format!("{}\n{}", log.display(), tail_of(&log, 12));
         while !self.serves(place, machine) {
             if self.restarts {
                 self.start(place, records, machine)?;
             } else if !self.is_alive(records) {
-                bail!(
-                    "{} ended: {}\n{}",
-                    self.log_name(),
-                    log.display(),
-                    tail_of(&log, 12)
-                );
+                bail!("{name} ended: {}", said());
             }
             if start.elapsed() > limit {
-                bail!(
-                    "{} does not serve after {} s: {}\n{}",
-                    self.log_name(),
-                    limit.as_secs(),
-                    log.display(),
-                    tail_of(&log, 12)
-                );
+                let seconds = limit.as_secs();
+                bail!("{name} does not serve after {seconds} s: {}", said());
             }
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -165,13 +156,8 @@ impl Component {
                 let Some(path) = url.splitn(4, '/').nth(3) else {
                     return false;
                 };
-                crate::kubectl::program(place).is_ok_and(|kubectl| {
-                    succeeds(
-                        Command::new(kubectl)
-                            .arg("--kubeconfig")
-                            .arg(place.kubeconfig())
-                            .args(["get", "--raw", &format!("/{path}")]),
-                    )
+                crate::kubectl::kubectl(place).is_ok_and(|mut kubectl| {
+                    run(kubectl.args(["get", "--raw", &format!("/{path}")])).is_ok()
                 })
             }
             Sign::Url(url) => http_ok(machine, url),
@@ -198,13 +184,4 @@ fn http_ok(machine: &Machine, url: &str) -> bool {
     machine
         .in_network(ask)
         .is_ok_and(|line| line.contains(" 200 "))
-}
-
-fn succeeds(command: &mut Command) -> bool {
-    command
-        .stdin(std::process::Stdio::null())
-        .stdout(std::process::Stdio::null())
-        .stderr(std::process::Stdio::null())
-        .status()
-        .is_ok_and(|status| status.success())
 }

@@ -1,12 +1,12 @@
 //! The control plane: etcd, the API server, the controllers, the scheduler.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::component::Component;
+use crate::files;
 use crate::like::Like;
 use crate::network::{CONTROL, PodNetwork, SERVICES};
 use crate::place::Place;
@@ -44,14 +44,8 @@ plugins:
 
 /// Writes what the programs read.
 pub(crate) fn write_files(place: &Place) -> Result<()> {
-    for (name, text) in [
-        ("audit-policy.yaml", AUDIT_POLICY),
-        (ADMISSION_FILE, ADMISSION),
-    ] {
-        let file = place.state.join(name);
-        fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))?;
-    }
-    Ok(())
+    files::write(&place.state.join("audit-policy.yaml"), AUDIT_POLICY)?;
+    files::write(&place.state.join(ADMISSION_FILE), ADMISSION)
 }
 
 /// The control plane's programs, in the order in which they start.
@@ -65,7 +59,7 @@ pub(crate) fn components(
         etcd(),
         api_server(place, programs, like),
         controllers(place, programs, pods),
-        scheduler(place, programs),
+        client(place, programs, "kube-scheduler"),
     ]
 }
 
@@ -86,34 +80,34 @@ fn etcd() -> Component {
 }
 
 fn api_server(place: &Place, programs: &Path, like: Like) -> Component {
-    let key = |name: &str| place.keys().join(name).display().to_string();
+    let key = |name: &str| place.keys().join(name);
     let issuer = "https://kubernetes.default.svc.cluster.local";
     let mut server = Component::new(MACHINE, "kube-apiserver", programs.join("kube-apiserver"));
     if like == Like::Hardened {
-        let file = place.state.join(ADMISSION_FILE).display().to_string();
-        server = server.option("--admission-control-config-file", &file);
+        let file = place.state.join(ADMISSION_FILE);
+        server = server.file("--admission-control-config-file", file);
     }
     server
         .option("--etcd-servers", "http://127.0.0.1:2379")
         .option("--advertise-address", &CONTROL.to_string())
         .option("--secure-port", "6443")
         .option("--service-cluster-ip-range", SERVICES)
-        .option("--client-ca-file", &key("ca.crt"))
-        .option("--tls-cert-file", &key("apiserver.crt"))
-        .option("--tls-private-key-file", &key("apiserver.key"))
-        .option("--kubelet-certificate-authority", &key("ca.crt"))
-        .option(
+        .file("--client-ca-file", key("ca.crt"))
+        .file("--tls-cert-file", key("apiserver.crt"))
+        .file("--tls-private-key-file", key("apiserver.key"))
+        .file("--kubelet-certificate-authority", key("ca.crt"))
+        .file(
             "--kubelet-client-certificate",
-            &key("apiserver-kubelet-client.crt"),
+            key("apiserver-kubelet-client.crt"),
         )
-        .option("--kubelet-client-key", &key("apiserver-kubelet-client.key"))
+        .file("--kubelet-client-key", key("apiserver-kubelet-client.key"))
         .option("--kubelet-preferred-address-types", "InternalIP")
         .option("--service-account-issuer", issuer)
         .option("--api-audiences", issuer)
-        .option("--service-account-key-file", &key("service-account.key"))
-        .option(
+        .file("--service-account-key-file", key("service-account.key"))
+        .file(
             "--service-account-signing-key-file",
-            &key("service-account.key"),
+            key("service-account.key"),
         )
         .option("--authorization-mode", "Node,RBAC")
         .option(
@@ -122,21 +116,18 @@ fn api_server(place: &Place, programs: &Path, like: Like) -> Component {
             // may change its finalizers.
             "NodeRestriction,OwnerReferencesPermissionEnforcement",
         )
-        .option("--requestheader-client-ca-file", &key("front-proxy-ca.crt"))
+        .file("--requestheader-client-ca-file", key("front-proxy-ca.crt"))
         .option("--requestheader-allowed-names", "front-proxy-client")
         .option("--requestheader-extra-headers-prefix", "X-Remote-Extra-")
         .option("--requestheader-group-headers", "X-Remote-Group")
         .option("--requestheader-username-headers", "X-Remote-User")
-        .option("--proxy-client-cert-file", &key("front-proxy-client.crt"))
-        .option("--proxy-client-key-file", &key("front-proxy-client.key"))
+        .file("--proxy-client-cert-file", key("front-proxy-client.crt"))
+        .file("--proxy-client-key-file", key("front-proxy-client.key"))
         // No kube-proxy runs here: webhooks and aggregated APIs are called at their pods' addresses.
         .option("--enable-aggregator-routing", "true")
         .option("--allow-privileged", "true")
         .option("--profiling", "false")
-        .option(
-            "--audit-policy-file",
-            &place.state.join("audit-policy.yaml").display().to_string(),
-        )
+        .file("--audit-policy-file", place.state.join("audit-policy.yaml"))
         .option("--audit-log-path", "/var/log/audit.log")
         .option("--audit-log-maxsize", "100")
         .option("--audit-log-maxbackup", "2")
@@ -147,44 +138,30 @@ fn api_server(place: &Place, programs: &Path, like: Like) -> Component {
 }
 
 fn controllers(place: &Place, programs: &Path, pods: PodNetwork) -> Component {
-    let key = |name: &str| place.keys().join(name).display().to_string();
-    let kubeconfig = key("kube-controller-manager.kubeconfig");
-    Component::new(
-        MACHINE,
-        "kube-controller-manager",
-        programs.join("kube-controller-manager"),
-    )
-    .option("--kubeconfig", &kubeconfig)
-    .option("--authentication-kubeconfig", &kubeconfig)
-    .option("--authorization-kubeconfig", &kubeconfig)
-    .option("--bind-address", "127.0.0.1")
-    .option("--leader-elect", "false")
-    .option("--cluster-name", &place.name())
-    .option("--cluster-cidr", &pods.to_string())
-    .option("--service-cluster-ip-range", SERVICES)
-    .option("--allocate-node-cidrs", "false")
-    .option("--cluster-signing-cert-file", &key("ca.crt"))
-    .option("--cluster-signing-key-file", &key("ca.key"))
-    .option("--root-ca-file", &key("ca.crt"))
-    .option(
-        "--service-account-private-key-file",
-        &key("service-account.key"),
-    )
-    .option("--use-service-account-credentials", "true")
-    .option("--requestheader-client-ca-file", &key("front-proxy-ca.crt"))
-    .option("--profiling", "false")
+    let key = |name: &str| place.keys().join(name);
+    client(place, programs, "kube-controller-manager")
+        .option("--cluster-name", &place.name())
+        .option("--cluster-cidr", &pods.to_string())
+        .option("--service-cluster-ip-range", SERVICES)
+        .option("--allocate-node-cidrs", "false")
+        .file("--cluster-signing-cert-file", key("ca.crt"))
+        .file("--cluster-signing-key-file", key("ca.key"))
+        .file("--root-ca-file", key("ca.crt"))
+        .file(
+            "--service-account-private-key-file",
+            key("service-account.key"),
+        )
+        .option("--use-service-account-credentials", "true")
+        .file("--requestheader-client-ca-file", key("front-proxy-ca.crt"))
 }
 
-fn scheduler(place: &Place, programs: &Path) -> Component {
-    let kubeconfig = place
-        .keys()
-        .join("kube-scheduler.kubeconfig")
-        .display()
-        .to_string();
-    Component::new(MACHINE, "kube-scheduler", programs.join("kube-scheduler"))
-        .option("--kubeconfig", &kubeconfig)
-        .option("--authentication-kubeconfig", &kubeconfig)
-        .option("--authorization-kubeconfig", &kubeconfig)
+/// A program that is a client of the API server, with a kubeconfig of its name.
+fn client(place: &Place, programs: &Path, name: &'static str) -> Component {
+    let kubeconfig = || place.keys().join(format!("{name}.kubeconfig"));
+    Component::new(MACHINE, name, programs.join(name))
+        .file("--kubeconfig", kubeconfig())
+        .file("--authentication-kubeconfig", kubeconfig())
+        .file("--authorization-kubeconfig", kubeconfig())
         .option("--bind-address", "127.0.0.1")
         .option("--leader-elect", "false")
         .option("--profiling", "false")

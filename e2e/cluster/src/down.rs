@@ -16,9 +16,7 @@ pub fn down(place: &Place) -> Result<()> {
     if Shape::read(place)?.is_none() {
         return Ok(());
     }
-    let _lock = Lock::acquire(&place.state.join("lock"), || {
-        println!("another command works on the cluster: waiting for it");
-    })?;
+    let _lock = Lock::cluster(&place.state)?;
     remove(place)
 }
 

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use nix::unistd::geteuid;
 
+use crate::files;
 use crate::place::Place;
 use processes::find;
 
@@ -74,11 +75,10 @@ pub fn check(place: &Place) -> Result<()> {
         faults
             .push("GETVPN_CLUSTER_DIR may not be the root directory: `down` removes it".to_owned());
     }
-    if faults.is_empty() {
-        Ok(())
-    } else {
-        bail!("a cluster cannot run here:\n  {}", faults.join("\n  "))
+    if !faults.is_empty() {
+        bail!("a cluster cannot run here:\n  {}", faults.join("\n  "));
     }
+    Ok(())
 }
 
 /// Whether the port of the API server is free.
@@ -122,12 +122,13 @@ pub(crate) fn make_group(place: &Place, node: &str) -> Result<()> {
             }
             // A new group of version 1 may use no processor and no memory node until it is told.
             for file in ["cpuset.cpus", "cpuset.mems"] {
-                if let (Some(parent), true) = (path.parent(), path.join(file).exists()) {
+                if let Some(parent) = path.parent()
+                    && path.join(file).exists()
+                    && !unified()
+                {
                     let text = fs::read_to_string(parent.join(file)).unwrap_or_default();
-                    if !unified() {
-                        fs::write(path.join(file), text.trim())
-                            .with_context(|| format!("cannot write {file}"))?;
-                    }
+                    fs::write(path.join(file), text.trim())
+                        .with_context(|| format!("cannot write {file}"))?;
                 }
             }
         }
@@ -168,9 +169,7 @@ fn remove_tree(group: &Path) -> Result<()> {
                 std::thread::sleep(std::time::Duration::from_millis(20));
             }
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            done => {
-                return done.with_context(|| format!("cannot remove {}", group.display()));
-            }
+            done => return done.with_context(|| files::cannot("remove", group)),
         }
     }
     bail!("{} is still in use", group.display())

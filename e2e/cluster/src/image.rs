@@ -7,12 +7,14 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 
+use crate::files::{self, digest};
 use crate::tar::{Entry, Tree, compressed, pack};
 
 /// The time in every image: what is built from the same sources is the same.
 const CREATED: &str = "1970-01-01T00:00:00Z";
+
+const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// An image to pack.
 #[derive(Debug, Clone, Default)]
@@ -54,16 +56,11 @@ pub fn write_all(images: &[Image], file: &Path) -> Result<Vec<String>> {
         "manifests": packed.iter().map(|image| &image.listed).collect::<Vec<_>>(),
     });
     let older: Vec<&Value> = packed.iter().map(|image| &image.older).collect();
+    let layout = br#"{"imageLayoutVersion":"1.0.0"}"#;
     let mut tree = Tree::from([
-        ("index.json".to_owned(), blob(serde_json::to_vec(&index)?)),
-        (
-            "manifest.json".to_owned(),
-            blob(serde_json::to_vec(&older)?),
-        ),
-        (
-            "oci-layout".to_owned(),
-            blob(br#"{"imageLayoutVersion":"1.0.0"}"#.to_vec()),
-        ),
+        blob("index.json", serde_json::to_vec(&index)?),
+        blob("manifest.json", serde_json::to_vec(&older)?),
+        blob("oci-layout", layout.to_vec()),
     ]);
     let mut digests = Vec::new();
     for image in packed {
@@ -73,10 +70,7 @@ pub fn write_all(images: &[Image], file: &Path) -> Result<Vec<String>> {
     if let Some(parent) = file.parent() {
         fs::create_dir_all(parent)?;
     }
-    let part = file.with_extension("part");
-    fs::write(&part, pack(&tree)?)
-        .and_then(|()| fs::rename(&part, file))
-        .with_context(|| format!("cannot write {}", file.display()))?;
+    files::replace(file, &pack(&tree)?)?;
     Ok(digests)
 }
 
@@ -112,25 +106,16 @@ impl Image {
         let (layer_digest, config_digest) = (digest(&layer), digest(&config));
         let manifest = serde_json::to_vec(&json!({
             "schemaVersion": 2,
-            "mediaType": "application/vnd.oci.image.manifest.v1+json",
+            "mediaType": MANIFEST,
             "config": descriptor("application/vnd.oci.image.config.v1+json", &config, &config_digest),
             "layers": [descriptor(&format!("application/vnd.oci.image.layer.v1.{kind}"), &layer, &layer_digest)],
         }))?;
         let manifest_digest = digest(&manifest);
-        let mut listed = descriptor(
-            "application/vnd.oci.image.manifest.v1+json",
-            &manifest,
-            &manifest_digest,
-        );
-        if let Some(fields) = listed.as_object_mut() {
-            fields.insert(
-                "annotations".to_owned(),
-                json!({
-                    "io.containerd.image.name": self.reference,
-                    "org.opencontainers.image.ref.name": self.reference,
-                }),
-            );
-        }
+        let mut listed = descriptor(MANIFEST, &manifest, &manifest_digest);
+        listed["annotations"] = json!({
+            "io.containerd.image.name": self.reference,
+            "org.opencontainers.image.ref.name": self.reference,
+        });
         let path = |digest: &str| format!("blobs/sha256/{digest}");
         Ok(Packed {
             listed,
@@ -140,17 +125,17 @@ impl Image {
                 "Layers": [path(&layer_digest)],
             }),
             blobs: Tree::from([
-                (path(&config_digest), blob(config)),
-                (path(&layer_digest), blob(layer)),
-                (path(&manifest_digest), blob(manifest)),
+                blob(&path(&config_digest), config),
+                blob(&path(&layer_digest), layer),
+                blob(&path(&manifest_digest), manifest),
             ]),
             digest: format!("sha256:{manifest_digest}"),
         })
     }
 }
 
-fn blob(content: Vec<u8>) -> Entry {
-    Entry::File(0o644, content)
+fn blob(path: &str, content: Vec<u8>) -> (String, Entry) {
+    (path.to_owned(), Entry::File(0o644, content))
 }
 
 fn descriptor(kind: &str, content: &[u8], digest: &str) -> Value {
@@ -159,13 +144,6 @@ fn descriptor(kind: &str, content: &[u8], digest: &str) -> Value {
         "digest": format!("sha256:{digest}"),
         "size": content.len(),
     })
-}
-
-fn digest(content: &[u8]) -> String {
-    Sha256::digest(content)
-        .iter()
-        .map(|octet| format!("{octet:02x}"))
-        .collect()
 }
 
 /// This machine's architecture in the words of images.

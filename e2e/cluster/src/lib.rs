@@ -13,6 +13,7 @@ pub const CHART_VALUES: &str = "global.imagesOnNodes=true,nodeAgent.enabled=true
 
 mod control;
 pub mod down;
+pub mod files;
 pub mod forward;
 pub mod host;
 pub mod image;

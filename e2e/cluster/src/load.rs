@@ -41,14 +41,8 @@ fn load_into(machine: &Machine, archive: &Path) -> Result<()> {
         File::open(archive).with_context(|| format!("cannot read {}", archive.display()))?;
     let output = machine
         .enter()
-        .args([
-            "ctr",
-            "--address",
-            CONTAINERD_SOCKET,
-            "--namespace",
-            "k8s.io",
-        ])
-        .args(["images", "import", "-"])
+        .args(["ctr", "--address", CONTAINERD_SOCKET])
+        .args(["--namespace", "k8s.io", "images", "import", "-"])
         .stdin(Stdio::from(input))
         .output()
         .context("cannot start nsenter")?;

@@ -1,6 +1,6 @@
 //! One at a time: a lock on a file, released when it is dropped or its process ends.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::path::Path;
 
 use anyhow::{Context, Result};
@@ -10,15 +10,17 @@ use nix::fcntl::{Flock, FlockArg};
 pub(crate) struct Lock(#[expect(dead_code, reason = "held, not read")] Flock<File>);
 
 impl Lock {
+    /// One command at a time works in the state directory of a cluster.
+    pub(crate) fn cluster(state: &Path) -> Result<Self> {
+        Self::acquire(&state.join("lock"), || {
+            println!("another command works on the cluster: waiting for it");
+        })
+    }
+
     /// Takes the lock; calls `waiting` once when somebody else has it, then waits.
     pub(crate) fn acquire(file: &Path, waiting: impl FnOnce()) -> Result<Self> {
         let context = || format!("cannot lock {}", file.display());
-        let open = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(file)
-            .with_context(context)?;
+        let open = File::create(file).with_context(context)?;
         match Flock::lock(open, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => Ok(Self(lock)),
             Err((open, Errno::EWOULDBLOCK)) => {

@@ -2,7 +2,6 @@
 //!
 //! When its first process ends, the kernel ends all others, and mounts, interfaces and rules vanish.
 
-use std::ffi::OsStr;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -11,9 +10,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use nix::sched::{CloneFlags, setns};
 
+use crate::files;
 use crate::place::Place;
 use crate::record::{FIRST, Process, Records};
-use processes::{run, tail_of};
+use processes::{ProcessRecord, run, tail_of};
 
 /// What makes a machine of new namespaces.
 const SCRIPT: &str = include_str!("../machine.sh");
@@ -47,38 +47,24 @@ impl Machine {
         visible: &[&Path],
     ) -> Result<Self> {
         let own = place.machine(name);
-        fs::create_dir_all(&own).with_context(|| format!("cannot make {}", own.display()))?;
+        files::make_directory(&own)?;
         let log = place.log(&format!("{name}-init"));
         let mut command = Command::new("setsid");
         command
             .args(["unshare", "--net", "--mount", "--pid", "--uts", "--ipc"])
-            .args([
-                "--propagation",
-                "slave",
-                "--fork",
-                "--kill-child",
-                "--mount-proc",
-            ])
+            .args(["--propagation", "slave"])
+            .args(["--fork", "--kill-child", "--mount-proc"])
             .args(["sh", "-c", SCRIPT, "machine"])
             .arg(init)
             .arg(&own)
             .args(visible);
         let starter = spawn(&mut command, &log)?;
-        let deadline = Instant::now() + START;
         let program = fs::canonicalize(init)?;
         // The script replaces itself by the init program when everything is mounted.
-        let pid = loop {
-            if let Some(pid) = only_child(starter)
-                && fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == program)
-            {
-                break pid;
-            }
-            let alive =
-                Process::of("unshare", None, starter).is_ok_and(|starter| starter.is_alive());
-            if !alive || Instant::now() > deadline {
-                bail!("the machine {name} does not start: {}", tail_of(&log, 10));
-            }
-            std::thread::sleep(Duration::from_millis(5));
+        let is_init =
+            |pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == program);
+        let Some(pid) = wait_for_child(starter, is_init) else {
+            bail!("the machine {name} does not start: {}", tail_of(&log, 10));
         };
         let machine = Self {
             name: name.to_owned(),
@@ -99,14 +85,14 @@ impl Machine {
     }
 
     /// Starts a program inside, in a session of its own, with both outputs to the log.
-    pub(crate) fn spawn<Word: AsRef<OsStr>>(
+    pub(crate) fn spawn(
         &self,
         records: &mut Records,
         log: &Path,
         name: &str,
         program: &Path,
-        arguments: &[Word],
-    ) -> Result<Process> {
+        arguments: &[String],
+    ) -> Result<()> {
         let mut command = Command::new("setsid");
         let enter = self.enter();
         command
@@ -115,22 +101,13 @@ impl Machine {
             .arg(program)
             .args(arguments);
         let starter = spawn(&mut command, log)?;
-        let deadline = Instant::now() + START;
         // A new process namespace holds for children only, so `nsenter` starts one and waits.
-        let pid = loop {
-            if let Some(pid) = only_child(starter) {
-                break pid;
-            }
-            let alive = Process::of(name, None, starter).is_ok_and(|starter| starter.is_alive());
-            if !alive || Instant::now() > deadline {
-                bail!("{name} does not start: {}", tail_of(log, 10));
-            }
-            std::thread::sleep(Duration::from_millis(2));
+        let Some(pid) = wait_for_child(starter, |_| true) else {
+            bail!("{name} does not start: {}", tail_of(log, 10));
         };
         let process = Process::of(name, Some(&self.name), pid)
             .with_context(|| format!("{name}: {}", tail_of(log, 10)))?;
-        records.put(process.clone())?;
-        Ok(process)
+        records.put(process)
     }
 
     /// Calls `act` on a thread inside of its network: sockets that it opens belong there for good.
@@ -161,6 +138,20 @@ impl Machine {
 pub(crate) fn spawn(command: &mut Command, log: &Path) -> Result<i32> {
     let child = processes::spawn(command.current_dir("/"), log)?;
     Ok(child.id().cast_signed())
+}
+
+/// The child of `starter`, once it is ready; none when `starter` exits first, or it takes too long.
+fn wait_for_child(starter: i32, is_ready: impl Fn(i32) -> bool) -> Option<i32> {
+    let deadline = Instant::now() + START;
+    loop {
+        if let Some(pid) = only_child(starter).filter(|pid| is_ready(*pid)) {
+            return Some(pid);
+        }
+        if !ProcessRecord::of(starter)?.is_alive() || Instant::now() > deadline {
+            return None;
+        }
+        std::thread::sleep(Duration::from_millis(2));
+    }
 }
 
 /// The child of a process that has one.

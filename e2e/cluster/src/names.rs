@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
+use crate::files;
 use crate::machine::Machine;
 use crate::place::Place;
 
@@ -60,14 +61,9 @@ pub(crate) fn give(place: &Place, machine: &Machine) -> Result<()> {
     share_directory().with_context(|| format!("cannot prepare {DIRECTORY}"))?;
     let path = path(place, &machine.name);
     File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
-    mount(
-        Some(&machine.network_namespace()),
-        &path,
-        None::<&Path>,
-        MsFlags::MS_BIND,
-        None::<&Path>,
-    )
-    .with_context(|| format!("cannot mount {}", path.display()))
+    let (network, nothing) = (machine.network_namespace(), None::<&Path>);
+    mount(Some(&network), &path, nothing, MsFlags::MS_BIND, nothing)
+        .with_context(|| format!("cannot mount {}", path.display()))
 }
 
 /// Makes the directory a shared mount, as the first `ip netns add` does. Done later it would hide our mounts beneath it,
@@ -101,17 +97,12 @@ pub(crate) fn take(place: &Place, machines: &[String]) -> Result<()> {
             match umount2(&path, MntFlags::MNT_DETACH) {
                 Ok(()) => {}
                 Err(Errno::ENOENT | Errno::EINVAL) => break,
-                Err(error) => {
-                    return Err(error)
-                        .with_context(|| format!("cannot unmount {}", path.display()));
-                }
+                Err(error) => return Err(error).with_context(|| files::cannot("unmount", &path)),
             }
         }
         match fs::remove_file(&path) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(error).with_context(|| format!("cannot remove {}", path.display()));
-            }
-            _ => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            removed => removed.with_context(|| files::cannot("remove", &path))?,
         }
     }
     Ok(())

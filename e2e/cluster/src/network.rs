@@ -89,10 +89,7 @@ impl std::str::FromStr for PodNetwork {
             ![[10, 100], [10, 96]].contains(&prefix),
             "{text} is taken: the cluster itself uses 10.100.0.0/24 and {SERVICES}"
         );
-        Ok(Self {
-            prefix,
-            ..Self::default()
-        })
+        Ok(Self { prefix, node: None })
     }
 }
 
@@ -135,18 +132,13 @@ impl Node {
 
 /// Gives the control machine its bridge.
 pub(crate) fn connect_control(control: &Machine) -> Result<()> {
-    ip(control, &["link", "set", "lo", "up"])?;
-    ip(control, &["link", "add", WIRE, "type", "bridge"])?;
+    ip(control, "link set lo up")?;
+    ip(control, &format!("link add {WIRE} type bridge"))?;
     // Multicast is flooded as on a plain switch: nobody on this wire asks for memberships.
-    ip(
-        control,
-        &["link", "set", WIRE, "type", "bridge", "mcast_snooping", "0"],
-    )?;
-    ip(
-        control,
-        &["address", "add", &format!("{CONTROL}/24"), "dev", WIRE],
-    )?;
-    ip(control, &["link", "set", WIRE, "up"])
+    let flood = format!("link set {WIRE} type bridge mcast_snooping 0");
+    ip(control, &flood)?;
+    ip(control, &format!("address add {CONTROL}/24 dev {WIRE}"))?;
+    ip(control, &format!("link set {WIRE} up"))
 }
 
 /// Plugs a node into the wire, and routes its pods.
@@ -156,54 +148,20 @@ pub(crate) fn connect_node(
     node: &Node,
     all: &[Node],
 ) -> Result<()> {
-    let pid = machine.init.pid.to_string();
-    ip(
-        control,
-        &[
-            "link", "add", &node.port, "type", "veth", "peer", "name", "eth0", "netns", &pid,
-        ],
-    )?;
-    ip(control, &["link", "set", &node.port, "master", WIRE, "up"])?;
-    ip(
-        control,
-        &[
-            "route",
-            "add",
-            &node.pods,
-            "via",
-            &node.address.to_string(),
-            "onlink",
-            "dev",
-            WIRE,
-        ],
-    )?;
-    ip(machine, &["link", "set", "lo", "up"])?;
-    ip(
-        machine,
-        &[
-            "address",
-            "add",
-            &format!("{}/24", node.address),
-            "dev",
-            "eth0",
-        ],
-    )?;
-    ip(machine, &["link", "set", "eth0", "up"])?;
-    ip(
-        machine,
-        &["route", "add", "default", "via", &CONTROL.to_string()],
-    )?;
-    for other in all.iter().filter(|other| *other != node) {
-        ip(
-            machine,
-            &[
-                "route",
-                "add",
-                &other.pods,
-                "via",
-                &other.address.to_string(),
-            ],
-        )?;
+    let (port, address, pid) = (&node.port, node.address, machine.init.pid);
+    for line in [
+        format!("link add {port} type veth peer name eth0 netns {pid}"),
+        format!("link set {port} master {WIRE} up"),
+        format!("route add {} via {address} onlink dev {WIRE}", node.pods),
+    ] {
+        ip(control, &line)?;
+    }
+    ip(machine, "link set lo up")?;
+    ip(machine, &format!("address add {address}/24 dev eth0"))?;
+    ip(machine, "link set eth0 up")?;
+    ip(machine, &format!("route add default via {CONTROL}"))?;
+    for Node { pods, address, .. } in all.iter().filter(|other| *other != node) {
+        ip(machine, &format!("route add {pods} via {address}"))?;
     }
     // Each network namespace has its own copy of these.
     run(machine.enter().args([
@@ -217,8 +175,8 @@ pub(crate) fn connect_node(
 
 /// Undoes [`connect_node`] at the wire.
 pub(crate) fn unplug_node(control: &Machine, node: &Node) -> Result<()> {
-    ip(control, &["route", "delete", &node.pods])?;
-    ip(control, &["link", "delete", &node.port])
+    ip(control, &format!("route delete {}", node.pods))?;
+    ip(control, &format!("link delete {}", node.port))
 }
 
 /// What the kubelets give pods as `/etc/resolv.conf` of the node: there is no name service outside.
@@ -226,10 +184,11 @@ pub(crate) fn write_resolver(directory: &std::path::Path) -> Result<()> {
     fs::write(directory.join("resolv.conf"), "").context("cannot write resolv.conf")
 }
 
-fn ip(machine: &Machine, arguments: &[&str]) -> Result<()> {
+/// Runs `ip` with the words of `arguments`.
+fn ip(machine: &Machine, arguments: &str) -> Result<()> {
     run(Command::new("nsenter")
         .args(["--net", "--target", &machine.init.pid.to_string(), "ip"])
-        .args(arguments))
+        .args(arguments.split(' ')))
     .with_context(|| format!("the network of {}", machine.name))?;
     Ok(())
 }

@@ -9,6 +9,7 @@ use anyhow::{Context, Result};
 use serde_json::{Value, json};
 
 use crate::component::Component;
+use crate::files;
 use crate::host::{NETWORK_PLUGINS, group};
 use crate::like::Like;
 use crate::network::{DNS_SERVICE, Node, PodNetwork};
@@ -25,7 +26,7 @@ pub(crate) fn write_files(place: &Place, node: &Node, pods: PodNetwork, like: Li
     let [networks, plugins] =
         ["net.d", "bin"].map(|name| place.machine(&node.name).join("lib/cni").join(name));
     for made in [&directory, &networks, &plugins] {
-        fs::create_dir_all(made).with_context(|| format!("cannot make {}", made.display()))?;
+        files::make_directory(made)?;
     }
     // Others add theirs, for this node alone.
     for plugin in fs::read_dir(NETWORK_PLUGINS)?.flatten() {
@@ -35,44 +36,28 @@ pub(crate) fn write_files(place: &Place, node: &Node, pods: PodNetwork, like: Li
                 .with_context(|| format!("cannot make {}", link.display()))?;
         }
     }
-    let write = |file: PathBuf, text: String| {
-        fs::write(&file, text).with_context(|| format!("cannot write {}", file.display()))
-    };
-    write(directory.join("containerd.toml"), containerd_settings())?;
-    write(
-        networks.join("10-pods.conflist"),
-        format!("{:#}", network(node, like)),
-    )?;
-    write(
-        directory.join("kubelet.yaml"),
-        format!("{:#}", kubelet_settings(place, node)),
-    )?;
-    write(
-        directory.join("kube-proxy.yaml"),
-        format!("{:#}", proxy_settings(place, node, pods)),
-    )
+    files::write(&directory.join("containerd.toml"), containerd_settings())?;
+    let write = |file: PathBuf, settings: Value| files::write(&file, format!("{settings:#}"));
+    write(networks.join("10-pods.conflist"), network(node, like))?;
+    let kubelet = kubelet_settings(place, node);
+    write(directory.join("kubelet.yaml"), kubelet)?;
+    let proxy = proxy_settings(place, node, pods);
+    write(directory.join("kube-proxy.yaml"), proxy)
 }
 
 /// A node's programs, in the order in which they start.
 pub(crate) fn components(place: &Place, programs: &Path, node: &Node) -> Vec<Component> {
     let directory = configuration(place, node);
-    let file = |name: &str| directory.join(name).display().to_string();
+    let kubeconfig = place.keys().join(format!("{}.kubeconfig", node.name));
     vec![
         Component::new(&node.name, "containerd", "/usr/bin/containerd".into())
-            .option("--config", &file("containerd.toml"))
+            .file("--config", directory.join("containerd.toml"))
             .socket(CONTAINERD_SOCKET, Duration::from_secs(30)),
         Component::new(&node.name, "kube-proxy", programs.join("kube-proxy"))
-            .option("--config", &file("kube-proxy.yaml")),
+            .file("--config", directory.join("kube-proxy.yaml")),
         Component::new(&node.name, "kubelet", programs.join("kubelet"))
-            .option("--config", &file("kubelet.yaml"))
-            .option(
-                "--kubeconfig",
-                &place
-                    .keys()
-                    .join(format!("{}.kubeconfig", node.name))
-                    .display()
-                    .to_string(),
-            )
+            .file("--config", directory.join("kubelet.yaml"))
+            .file("--kubeconfig", kubeconfig)
             .option("--hostname-override", &node.name)
             .option("--node-ip", &node.address.to_string())
             .ready("http://127.0.0.1:10248/healthz", Duration::from_secs(30))

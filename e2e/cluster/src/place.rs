@@ -1,13 +1,13 @@
 //! Where the cluster lives: one directory for its state, one for what is built once.
 
-use std::fs;
-use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use crate::files;
 
 /// Where the search for a free port on the loopback address begins, and how many are tried.
 const PORTS: std::ops::Range<u16> = 16_443..16_543;
@@ -66,25 +66,13 @@ impl Place {
 
     /// What the cluster that lives here says of itself; none when there is no cluster.
     pub(crate) fn description<T: DeserializeOwned>(&self) -> Result<Option<T>> {
-        let file = self.state.join(DESCRIPTION);
-        let text = match fs::read(&file) {
-            Ok(text) => text,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => {
-                return Err(error).with_context(|| format!("cannot read {}", file.display()));
-            }
-        };
-        let description = serde_json::from_slice(&text);
-        Ok(Some(description.with_context(|| {
-            format!("{} is damaged", file.display())
-        })?))
+        files::read_json(&self.state.join(DESCRIPTION))
     }
 
     /// Marks the directory.
     pub(crate) fn describe(&self, description: &impl Serialize) -> Result<()> {
         let file = self.state.join(DESCRIPTION);
-        fs::write(&file, serde_json::to_vec(description)?)
-            .with_context(|| format!("cannot write {}", file.display()))
+        files::write(&file, serde_json::to_vec(description)?)
     }
 
     /// Name of the cluster: the last part of its directory. Clusters with different names can run side
@@ -120,6 +108,12 @@ impl Place {
         self.state.join(name)
     }
 
+    /// The directory in the cache for what is built from `inputs`.
+    pub(crate) fn cached(&self, name: &str, inputs: &[u8]) -> PathBuf {
+        let short = &files::digest(inputs)[..16];
+        self.cache.join("cluster").join(format!("{name}-{short}"))
+    }
+
     /// Where the programs of the cluster are described in the source tree.
     pub fn source() -> &'static Path {
         Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -138,15 +132,11 @@ fn check_name(name: &str) -> Result<()> {
 }
 
 fn free_port() -> Result<u16> {
-    PORTS
-        .into_iter()
+    let (first, last) = (PORTS.start, PORTS.end - 1);
+    (first..=last)
         .find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
         .with_context(|| {
-            format!(
-                "no port of 127.0.0.1 from {} to {} is free: set GETVPN_CLUSTER_PORT",
-                PORTS.start,
-                PORTS.end - 1
-            )
+            format!("no port of 127.0.0.1 from {first} to {last} is free: set GETVPN_CLUSTER_PORT")
         })
 }
 

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use sha2::{Digest, Sha256};
 
+use crate::files;
 use crate::lock::Lock;
 use crate::place::Place;
 use processes::{find, run, tail};
@@ -45,26 +45,15 @@ const PACKAGES: &[&str] = &[
 
 /// Where the programs are, or will be, in the cache.
 pub(crate) fn directory(place: &Place) -> Result<PathBuf> {
-    let source = Place::source();
-    let mut hash = Sha256::new();
+    let mut inputs = Vec::new();
     for name in SOURCES {
-        let file = source.join(name);
-        let text = fs::read(&file).with_context(|| format!("cannot read {}", file.display()))?;
-        hash.update(text.len().to_be_bytes());
-        hash.update(&text);
+        let text = files::read(&Place::source().join(name))?;
+        inputs.extend(text.len().to_be_bytes());
+        inputs.extend(text);
     }
-    hash.update(linker_flags());
-    hash.update(std::env::consts::ARCH);
-    let digest = hash.finalize();
-    let short: String = digest
-        .iter()
-        .take(8)
-        .map(|octet| format!("{octet:02x}"))
-        .collect();
-    Ok(place
-        .cache
-        .join("cluster")
-        .join(format!("programs-{short}")))
+    inputs.extend(linker_flags().bytes());
+    inputs.extend(std::env::consts::ARCH.bytes());
+    Ok(place.cached("programs", &inputs))
 }
 
 /// Builds the programs unless they are in the cache; answers their directory.
@@ -76,7 +65,7 @@ pub(crate) fn build(place: &Place) -> Result<PathBuf> {
     }
     let go = go()?;
     let parent = place.cache.join("cluster");
-    fs::create_dir_all(&parent).with_context(|| format!("cannot make {}", parent.display()))?;
+    files::make_directory(&parent)?;
     let _lock = Lock::acquire(&parent.join("programs.lock"), || {
         println!("another process builds Kubernetes: waiting for it");
     })?;
@@ -171,10 +160,8 @@ fn compile(go: &Path, into: &Path) -> Result<()> {
 fn linker_flags() -> String {
     let mut flags = "-s -w".to_owned();
     let mut numbers = KUBERNETES.trim_start_matches('v').split('.');
-    let (major, minor) = (
-        numbers.next().unwrap_or_default(),
-        numbers.next().unwrap_or_default(),
-    );
+    let major = numbers.next().unwrap_or_default();
+    let minor = numbers.next().unwrap_or_default();
     for package in [
         "k8s.io/component-base/version",
         "k8s.io/client-go/pkg/version",
@@ -229,12 +216,8 @@ fn go() -> Result<PathBuf> {
 fn version(text: &str) -> Option<(u32, u32)> {
     let mut numbers = text.trim().strip_prefix("go")?.split('.');
     let mut next = || {
-        let digits: String = numbers
-            .next()?
-            .chars()
-            .take_while(char::is_ascii_digit)
-            .collect();
-        digits.parse().ok()
+        let mut parts = numbers.next()?.split(|it: char| !it.is_ascii_digit());
+        parts.next()?.parse().ok()
     };
     Some((next()?, next()?))
 }

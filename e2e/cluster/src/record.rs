@@ -1,6 +1,5 @@
 //! Processes that the cluster started: recorded with their start time, and ended by it.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -8,6 +7,8 @@ use anyhow::{Context, Result};
 use nix::sys::signal::Signal;
 use processes::ProcessRecord;
 use serde::{Deserialize, Serialize};
+
+use crate::files;
 
 /// How long a killed process may take to be gone.
 const END: Duration = Duration::from_secs(120);
@@ -84,16 +85,8 @@ impl Records {
     /// Reads the records of the cluster in `state`; empty when there is none.
     pub fn read(state: &Path) -> Result<Self> {
         let file = state.join("processes.json");
-        let mut records = match fs::read(&file) {
-            Ok(text) => serde_json::from_slice(&text)
-                .with_context(|| format!("{} is damaged", file.display()))?,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Self::default(),
-            Err(error) => {
-                return Err(error).with_context(|| format!("cannot read {}", file.display()));
-            }
-        };
-        records.file = file;
-        Ok(records)
+        let records = files::read_json(&file)?.unwrap_or_default();
+        Ok(Self { file, ..records })
     }
 
     /// The last recorded process of that name in that machine.
@@ -113,19 +106,14 @@ impl Records {
         self.processes
             .retain(|old| old.name != process.name || old.machine != process.machine);
         self.processes.push(process);
-        self.write()
-    }
-
-    fn write(&self) -> Result<()> {
-        let part = self.file.with_extension("part");
-        fs::write(&part, serde_json::to_vec_pretty(self)?)
-            .and_then(|()| fs::rename(&part, &self.file))
-            .with_context(|| format!("cannot write {}", self.file.display()))
+        files::replace(&self.file, &serde_json::to_vec_pretty(self)?)
     }
 }
 
 #[cfg(test)]
 mod self_tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

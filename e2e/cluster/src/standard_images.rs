@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use sha2::{Digest, Sha256};
 
+use crate::files;
 use crate::image::Image;
 use crate::place::Place;
 use crate::tar::{Entry, Tree};
@@ -24,19 +24,12 @@ const NOBODY: &str = "65532:65532";
 
 /// Builds the pause program unless it is in the cache; answers its file.
 pub(crate) fn pause_program(place: &Place) -> Result<PathBuf> {
-    let digest = Sha256::digest(PAUSE_SOURCE.as_bytes());
-    let short: String = digest
-        .iter()
-        .take(8)
-        .map(|octet| format!("{octet:02x}"))
-        .collect();
-    let directory = place.cache.join("cluster").join(format!("pause-{short}"));
+    let directory = place.cached("pause", PAUSE_SOURCE.as_bytes());
     let program = directory.join("pause");
     if program.is_file() {
         return Ok(program);
     }
-    fs::create_dir_all(&directory)
-        .with_context(|| format!("cannot make {}", directory.display()))?;
+    files::make_directory(&directory)?;
     let part = directory.join(format!("part-{}", std::process::id()));
     run(Command::new("cc")
         .args(["-Os", "-static", "-s", "-o"])
@@ -53,8 +46,7 @@ pub(crate) fn pack(place: &Place, pause: &Path, coredns: &Path) -> Result<Vec<Pa
     [(PAUSE, "pause", pause), (COREDNS, "coredns", coredns)]
         .into_iter()
         .map(|(reference, name, program)| {
-            let content =
-                fs::read(program).with_context(|| format!("cannot read {}", program.display()))?;
+            let content = files::read(program)?;
             let image = Image {
                 reference: reference.to_owned(),
                 files: Tree::from([(name.to_owned(), Entry::File(0o755, content))]),

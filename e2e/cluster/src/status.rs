@@ -17,13 +17,8 @@ pub fn status(place: &Place) -> Result<Option<(String, bool)>> {
         return Ok(None);
     };
     let records = Records::read(&place.state)?;
-    let mut page = String::new();
+    let mut page = format!("{:<10} {:<24} {:>8}  STATE\n", "MACHINE", "PROGRAM", "PID");
     let mut whole = true;
-    writeln!(
-        page,
-        "{:<10} {:<24} {:>8}  STATE",
-        "MACHINE", "PROGRAM", "PID"
-    )?;
     let mut row = |machine: &str, name: &str, process: Option<&Process>| -> Result<()> {
         let alive = process.is_some_and(Process::is_alive);
         whole &= alive;

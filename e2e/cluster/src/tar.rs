@@ -41,9 +41,8 @@ pub fn pack(tree: &Tree) -> Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     for (path, entry) in &all {
         let mut header = tar::Header::new_ustar();
-        for number in [tar::Header::set_uid, tar::Header::set_gid] {
-            number(&mut header, 0);
-        }
+        header.set_uid(0);
+        header.set_gid(0);
         header.set_mtime(0);
         let (kind, mode, content): (_, _, &[u8]) = match entry {
             Entry::Directory(mode) => (EntryType::Directory, *mode, &[]),

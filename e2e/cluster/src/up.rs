@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use crate::component::Component;
+use crate::files;
 use crate::kubectl::kubectl;
 use crate::like::Like;
 use crate::lock::Lock;
@@ -64,28 +64,20 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
             .machines()
             .iter()
             .all(|name| Machine::find(&records, name).is_some());
-        if whole && old.nodes != shape.nodes {
-            bail!(
-                "a cluster of {} nodes runs: `cargo xtask cluster down` first",
-                old.nodes
-            );
-        }
-        if whole && options.pods.is_some_and(|pods| pods != old.pods) {
-            bail!(
-                "a cluster with pods in {} runs: `cargo xtask cluster down` first",
-                old.pods
-            );
-        }
-        if whole && options.like.is_some_and(|like| like != old.like) {
-            bail!(
-                "a cluster of the kind `{}` runs: `cargo xtask cluster down` first",
-                old.like.name()
-            );
-        }
         if whole {
+            let refuse =
+                |which: String| bail!("a cluster {which} runs: `cargo xtask cluster down` first");
+            if old.nodes != shape.nodes {
+                return refuse(format!("of {} nodes", old.nodes));
+            }
+            if options.pods.is_some_and(|pods| pods != old.pods) {
+                return refuse(format!("with pods in {}", old.pods));
+            }
+            if options.like.is_some_and(|like| like != old.like) {
+                return refuse(format!("of the kind `{}`", old.like.name()));
+            }
             (shape.pods, shape.like) = (old.pods, old.like);
-        }
-        if !whole {
+        } else {
             println!("an earlier cluster has ended: removing what it left");
             down::remove(place)?;
             lock = own_directory(place)?;
@@ -99,9 +91,8 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
         said(start, "machines and certificates are made");
     }
     forwarder(place, &mut records, options)?;
-    programs_of(place, &mut records, shape, control::MACHINE, start)?;
-    for node in shape.nodes() {
-        programs_of(place, &mut records, shape, &node.name, start)?;
+    for name in shape.machines() {
+        programs_of(place, &mut records, shape, &name, start)?;
     }
     let images = standard_images::pack(place, &pause, &programs.join("coredns"))?;
     for image in images {
@@ -109,25 +100,13 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
     }
     nodes_ready(place, shape)?;
     said(start, "every node is Ready");
-    run_with_input(
-        kubectl(place)?.args([
-            "apply",
-            "--server-side",
-            "--force-conflicts",
-            "--field-manager=getvpn-cluster",
-            "-f",
-            "-",
-        ]),
-        BASE,
-    )?;
-    run(kubectl(place)?.args([
-        "--namespace",
-        "kube-system",
-        "rollout",
-        "status",
-        "deployment/coredns",
-        "--timeout=400s",
-    ]))?;
+    let mut apply = kubectl(place)?;
+    apply.args(["apply", "--server-side", "--force-conflicts"]);
+    apply.args(["--field-manager=getvpn-cluster", "-f", "-"]);
+    run_with_input(&mut apply, BASE)?;
+    run(kubectl(place)?
+        .args(["--namespace", "kube-system", "rollout", "status"])
+        .args(["deployment/coredns", "--timeout=400s"]))?;
     helper(place, &mut records, options, volumes::NAME)?;
     said(start, "names are served");
     drop(lock);
@@ -156,20 +135,16 @@ fn own_directory(place: &Place) -> Result<Lock> {
             state.display()
         );
     }
-    fs::create_dir_all(state).with_context(|| format!("cannot make {}", state.display()))?;
-    Lock::acquire(&state.join("lock"), || {
-        println!("another command works on the cluster: waiting for it");
-    })
+    files::make_directory(state)?;
+    Lock::cluster(state)
 }
 
 fn prepare(place: &Place, shape: Shape) -> Result<()> {
     host::check_port(place.port)?;
     names::check(place, &shape.machines())?;
     place.describe(&shape)?;
-    for directory in [place.logs(), place.state.join("images")] {
-        fs::create_dir_all(&directory)
-            .with_context(|| format!("cannot make {}", directory.display()))?;
-    }
+    files::make_directory(&place.logs())?;
+    files::make_directory(&place.state.join("images"))?;
     write_resolver(&place.state)?;
     certificates::make(place, &shape.nodes())?;
     control::write_files(place)?;
@@ -185,21 +160,15 @@ fn machines(place: &Place, records: &mut Records, shape: Shape) -> Result<()> {
     connect_control(&control)?;
     let nodes = shape.nodes();
     for node in &nodes {
-        connect_node(
-            &control,
-            &machine(place, records, &node.name)?,
-            node,
-            &nodes,
-        )?;
+        let machine = machine(place, records, &node.name)?;
+        connect_node(&control, &machine, node, &nodes)?;
     }
     Ok(())
 }
 
 fn machine(place: &Place, records: &mut Records, name: &str) -> Result<Machine> {
-    let (pause, programs) = (
-        standard_images::pause_program(place)?,
-        programs::build(place)?,
-    );
+    let pause = standard_images::pause_program(place)?;
+    let programs = programs::build(place)?;
     let visible = [&place.state, pause.parent().unwrap_or(&pause), &programs];
     let machine = Machine::start(place, records, name, &pause, &visible)?;
     names::give(place, &machine)?;
@@ -275,23 +244,12 @@ fn programs_of(
     let machine = Machine::find(records, name).with_context(|| format!("{name} has ended"))?;
     for component in shape.components(place)? {
         if component.machine == name {
-            start_and_wait(place, records, &machine, &component, start)?;
+            let started = component.start(place, records, &machine)?;
+            component.wait(place, records, &machine)?;
+            if started {
+                said(start, &format!("{} runs", component.log_name()));
+            }
         }
-    }
-    Ok(())
-}
-
-fn start_and_wait(
-    place: &Place,
-    records: &mut Records,
-    machine: &Machine,
-    component: &Component,
-    start: Instant,
-) -> Result<()> {
-    let started = component.start(place, records, machine)?;
-    component.wait(place, records, machine)?;
-    if started {
-        said(start, &format!("{} runs", component.log_name()));
     }
     Ok(())
 }

@@ -89,29 +89,20 @@ fn larger(claim: &Value) -> Option<&str> {
 
 /// A directory has no size: it is enough to say the new one.
 fn grow(place: &Place, claim: &Value, size: &str) -> Result<()> {
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let volume = text(&claim["spec"]["volumeName"]);
-    let (namespace, name) = (
-        text(&claim["metadata"]["namespace"]),
-        text(&claim["metadata"]["name"]),
-    );
+    let (volume, meta) = (text(&claim["spec"]["volumeName"]), &claim["metadata"]);
     let capacity = json!({ "capacity": { "storage": size } });
-    let (spec, status) = (
-        json!({ "spec": capacity }).to_string(),
-        json!({ "status": capacity }).to_string(),
-    );
-    run(kubectl(place)?.args(["patch", "persistentvolume", &volume, "--patch", &spec]))?;
-    run(kubectl(place)?.args([
-        "patch",
-        "persistentvolumeclaim",
-        &name,
-        "--namespace",
-        &namespace,
-        "--subresource=status",
-        "--patch",
-        &status,
-    ]))?;
+    let spec = json!({ "spec": capacity }).to_string();
+    run(kubectl(place)?.args(["patch", "persistentvolume", volume, "--patch", &spec]))?;
+    let status = json!({ "status": capacity }).to_string();
+    run(kubectl(place)?
+        .args(["patch", "persistentvolumeclaim", text(&meta["name"])])
+        .args(["--namespace", text(&meta["namespace"])])
+        .args(["--subresource=status", "--patch", &status]))?;
     Ok(())
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
 }
 
 fn is_of_ours(claim: &Value) -> bool {
@@ -124,10 +115,7 @@ fn provide(place: &Place, claim: &Value) -> Result<()> {
     let Some(volume) = volume_for(place, claim) else {
         return Ok(());
     };
-    let directory = directory(
-        place,
-        volume["metadata"]["name"].as_str().unwrap_or_default(),
-    );
+    let directory = directory(place, text(&volume["metadata"]["name"]));
     make(&directory).with_context(|| format!("cannot make {}", directory.display()))?;
     match run_with_input(
         kubectl(place)?.args(["create", "-f", "-"]),
@@ -195,20 +183,16 @@ fn reclaim(place: &Place, volume: &Value) -> Result<()> {
     if !is_free(volume) {
         return Ok(());
     }
-    let name = volume["metadata"]["name"].as_str().unwrap_or_default();
+    let name = text(&volume["metadata"]["name"]);
     let directory = directory(place, name);
     if let Err(error) = fs::remove_dir_all(&directory)
         && error.kind() != std::io::ErrorKind::NotFound
     {
         return Err(error).with_context(|| format!("cannot remove {}", directory.display()));
     }
-    run(kubectl(place)?.args([
-        "delete",
-        "--wait=false",
-        "--ignore-not-found",
-        "persistentvolume",
-        name,
-    ]))?;
+    run(kubectl(place)?
+        .args(["delete", "--wait=false", "--ignore-not-found"])
+        .args(["persistentvolume", name]))?;
     Ok(())
 }
 

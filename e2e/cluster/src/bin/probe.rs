@@ -13,7 +13,7 @@
 //! ```
 
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
+use std::net::{SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::OnceLock;
@@ -64,6 +64,16 @@ fn number<Number: std::str::FromStr>(text: &str) -> io::Result<Number> {
         .map_err(|_| io::Error::other(format!("`{text}` is not a number of the right size")))
 }
 
+fn address_of(place: &str) -> io::Result<SocketAddr> {
+    let first = place.to_socket_addrs()?.next();
+    first.ok_or_else(|| io::Error::other("no address"))
+}
+
+/// The number that a datagram begins with.
+fn index_of(datagram: &[u8]) -> Option<u64> {
+    datagram.first_chunk().copied().map(u64::from_be_bytes)
+}
+
 fn resolve(name: &str) -> io::Result<Value> {
     let mut addresses: Vec<String> = (name, 0)
         .to_socket_addrs()?
@@ -99,10 +109,7 @@ fn udp_serve(port: &str) -> io::Result<Value> {
 
 fn udp_stream(to: &str, rate: &str, seconds: &str, size: &str) -> io::Result<Value> {
     let (rate, seconds, size): (u32, f64, usize) = (number(rate)?, number(seconds)?, number(size)?);
-    let to = to
-        .to_socket_addrs()?
-        .next()
-        .ok_or_else(|| io::Error::other("no address"))?;
+    let to = address_of(to)?;
     let any = if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(any)?;
     socket.connect(to)?;
@@ -122,13 +129,9 @@ fn udp_stream(to: &str, rate: &str, seconds: &str, size: &str) -> io::Result<Val
                 break;
             }
             let due = start + Duration::from_secs_f64(index as f64 / f64::from(rate));
-            if let Some(wait) = due.checked_duration_since(Instant::now()) {
-                std::thread::sleep(wait);
-            }
+            std::thread::sleep(due.saturating_duration_since(Instant::now()));
             start += due.elapsed().saturating_sub(LATE);
-            if let Some(head) = datagram.get_mut(..8) {
-                head.copy_from_slice(&index.to_be_bytes());
-            }
+            datagram[..8].copy_from_slice(&index.to_be_bytes());
             // A refusal of this packet is a loss of this packet, and counted as such.
             let _ = socket.send(&datagram);
         }
@@ -161,11 +164,7 @@ fn receive(socket: &UdpSocket, total: &AtomicU64, ended: &OnceLock<Instant>) -> 
         let Ok(length) = socket.recv(&mut room) else {
             continue;
         };
-        let index = room
-            .get(..length.min(8))
-            .and_then(|head| head.try_into().ok())
-            .map(u64::from_be_bytes)
-            .and_then(|index| usize::try_from(index).ok());
+        let index = index_of(&room[..length]).and_then(|index| usize::try_from(index).ok());
         if let Some(slot) = index.and_then(|index| seen.get_mut(index))
             && !std::mem::replace(slot, true)
         {
@@ -185,10 +184,7 @@ fn multicast_count(group: &str, port: &str, count: &str) -> io::Result<Value> {
     let mut room = [0u8; 2048];
     while seen.len() < count {
         let (length, _) = socket.recv_from(&mut room)?;
-        let head = room
-            .get(..length.min(8))
-            .and_then(|head| head.try_into().ok());
-        if let Some(index) = head.map(u64::from_be_bytes)
+        if let Some(index) = index_of(&room[..length])
             && !seen.insert(index)
         {
             repeated += 1;
@@ -199,7 +195,7 @@ fn multicast_count(group: &str, port: &str, count: &str) -> io::Result<Value> {
 
 fn multicast_stream(to: &str, rate: &str, seconds: &str) -> io::Result<Value> {
     let (rate, seconds): (u32, f64) = (number(rate)?, number(seconds)?);
-    let to: std::net::SocketAddr = number(to)?;
+    let to: SocketAddr = number(to)?;
     let socket = UdpSocket::bind("0.0.0.0:0")?;
     let planned = (f64::from(rate) * seconds) as u64;
     let (start, mut total, mut refused) = (Instant::now(), planned, 0_u64);
@@ -209,9 +205,7 @@ fn multicast_stream(to: &str, rate: &str, seconds: &str) -> io::Result<Value> {
             break;
         }
         let due = start + Duration::from_secs_f64(index as f64 / f64::from(rate));
-        if let Some(wait) = due.checked_duration_since(Instant::now()) {
-            std::thread::sleep(wait);
-        }
+        std::thread::sleep(due.saturating_duration_since(Instant::now()));
         refused += u64::from(socket.send_to(&index.to_be_bytes(), to).is_err());
     }
     Ok(json!({"sent": total, "refused": refused}))
@@ -269,11 +263,7 @@ fn tcp_get(to: &str, count: &str) -> io::Result<Value> {
 }
 
 fn get(to: &str) -> io::Result<String> {
-    let address = to
-        .to_socket_addrs()?
-        .next()
-        .ok_or_else(|| io::Error::other("no address"))?;
-    let mut stream = TcpStream::connect_timeout(&address, ANSWER)?;
+    let mut stream = TcpStream::connect_timeout(&address_of(to)?, ANSWER)?;
     stream.set_read_timeout(Some(ANSWER))?;
     write!(stream, "GET / HTTP/1.0\r\nHost: {to}\r\n\r\n")?;
     let mut text = String::new();

@@ -1,0 +1,54 @@
+//! Files, with their names in errors.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use serde::de::DeserializeOwned;
+use sha2::{Digest, Sha256};
+
+pub fn read(file: &Path) -> Result<Vec<u8>> {
+    fs::read(file).with_context(|| cannot("read", file))
+}
+
+pub fn read_text(file: &Path) -> Result<String> {
+    fs::read_to_string(file).with_context(|| cannot("read", file))
+}
+
+/// None when there is no such file.
+pub(crate) fn read_json<T: DeserializeOwned>(file: &Path) -> Result<Option<T>> {
+    let text = match fs::read(file) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        text => text.with_context(|| cannot("read", file))?,
+    };
+    let value = serde_json::from_slice(&text).map(Some);
+    value.with_context(|| format!("{} is damaged", file.display()))
+}
+
+pub fn write(file: &Path, content: impl AsRef<[u8]>) -> Result<()> {
+    fs::write(file, content).with_context(|| cannot("write", file))
+}
+
+/// Writes so that a reader sees the old content or all of the new one.
+pub(crate) fn replace(file: &Path, content: &[u8]) -> Result<()> {
+    let part = file.with_extension("part");
+    fs::write(&part, content)
+        .and_then(|()| fs::rename(&part, file))
+        .with_context(|| cannot("write", file))
+}
+
+/// Creates it, and those above it.
+pub fn make_directory(directory: &Path) -> Result<()> {
+    fs::create_dir_all(directory).with_context(|| cannot("make", directory))
+}
+
+pub(crate) fn cannot(verb: &str, path: &Path) -> String {
+    format!("cannot {verb} {}", path.display())
+}
+
+/// SHA-256, in hexadecimal digits.
+pub(crate) fn digest(content: &[u8]) -> String {
+    let octets = Sha256::digest(content);
+    octets.iter().map(|octet| format!("{octet:02x}")).collect()
+}
