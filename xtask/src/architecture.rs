@@ -73,13 +73,10 @@ impl Architecture {
 
 /// Says so, with the remedy, if the toolchain has no standard library for a target.
 pub(crate) fn lacks_library(target: &str) -> Result<Option<String>> {
-    let libraries = run(Command::new("rustc").current_dir(crate::root()).args([
-        "--print",
-        "target-libdir",
-        "--target",
-        target,
-    ]))
-    .context("rustc does not say where its libraries are")?;
+    let mut rustc = Command::new("rustc");
+    rustc.args(["--print", "target-libdir", "--target", target]);
+    let libraries = run(rustc.current_dir(crate::root()))
+        .context("rustc does not say where its libraries are")?;
     let is_there = PathBuf::from(libraries.trim()).is_dir();
     Ok((!is_there).then(|| format!("Rust's standard library: `rustup target add {target}`")))
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Package, PackageId};
+use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, Node, Package, PackageId};
 use serde_json::{Value, json};
 
 use crate::architecture::Architecture;
@@ -41,7 +41,6 @@ impl Crates {
     /// Adds what the programs need, directly or by way of others.
     fn follow(&mut self, metadata: &Metadata, programs: &[&str]) -> Result<()> {
         let graph = metadata.resolve.as_ref().context("a dependency graph")?;
-        let nodes: BTreeMap<_, _> = graph.nodes.iter().map(|node| (&node.id, node)).collect();
         let ours = metadata.workspace_packages().into_iter();
         let mut next: Vec<&PackageId> = ours
             .filter(|package| programs.contains(&package.name.as_str()))
@@ -52,12 +51,7 @@ impl Crates {
             if !seen.insert(id) {
                 continue;
             }
-            let node = nodes.get(id).context("every crate is in the graph")?;
-            let needed = node.deps.iter().filter(|dependency| {
-                let mut kinds = dependency.dep_kinds.iter();
-                kinds.any(|kind| kind.kind == DependencyKind::Normal)
-            });
-            let needed: Vec<&PackageId> = needed.map(|dependency| &dependency.pkg).collect();
+            let needed: Vec<&PackageId> = built_in(&graph[id]).collect();
             let entry = self.0.entry(id.clone());
             let (_, all) = entry.or_insert_with(|| (metadata[id].clone(), BTreeSet::new()));
             all.extend(needed.iter().map(|id| (*id).clone()));
@@ -85,10 +79,8 @@ impl Crates {
             let name = format!("{} {}", package.name, package.version);
             let found = licence_files(package)?;
             let without = if found.is_empty() {
-                format!(
-                    "; by {}; it comes without a text",
-                    package.authors.join(", ")
-                )
+                let authors = package.authors.join(", ");
+                format!("; by {authors}; it comes without a text")
             } else {
                 String::new()
             };
@@ -102,11 +94,8 @@ impl Crates {
         );
         for (text, names) in texts {
             let names = Vec::from_iter(names).join(", ");
-            whole.push_str(&format!(
-                "\n{}\n{names}\n\n{}\n",
-                "=".repeat(80),
-                text.trim()
-            ));
+            let (rule, text) = ("=".repeat(80), text.trim());
+            whole.push_str(&format!("\n{rule}\n{names}\n\n{text}\n"));
         }
         Ok(whole)
     }
@@ -175,6 +164,15 @@ impl Crates {
     }
 }
 
+/// Dependencies that end up in the built crate: not those of its build or its tests.
+pub(crate) fn built_in(node: &Node) -> impl Iterator<Item = &PackageId> {
+    let normal = node.deps.iter().filter(|dependency| {
+        let mut kinds = dependency.dep_kinds.iter();
+        kinds.any(|kind| kind.kind == DependencyKind::Normal)
+    });
+    normal.map(|dependency| &dependency.pkg)
+}
+
 fn reference(package: &Package) -> String {
     // A version may have a `+` and what follows it.
     let version = package.version.to_string().replace('+', "%2B");
@@ -183,14 +181,11 @@ fn reference(package: &Package) -> String {
 
 /// The licence as an SPDX expression; older crates write `/` for `OR`.
 fn licence(package: &Package) -> Result<String> {
-    match &package.license {
-        Some(licence) => Ok(licence
-            .split('/')
-            .map(str::trim)
-            .collect::<Vec<_>>()
-            .join(" OR ")),
-        None => bail!("the crate {} names no licence", package.name),
-    }
+    let Some(licence) = &package.license else {
+        bail!("the crate {} names no licence", package.name);
+    };
+    let choices: Vec<&str> = licence.split('/').map(str::trim).collect();
+    Ok(choices.join(" OR "))
 }
 
 /// Texts of the files that hold licences and notices of a crate.
@@ -198,12 +193,9 @@ fn licence_files(package: &Package) -> Result<Vec<String>> {
     let directory = package.manifest_path.parent().context("a directory")?;
     let mut files = Vec::new();
     for entry in std::fs::read_dir(directory).with_context(|| directory.to_string())? {
-        let path = entry?.path();
-        let name = path
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .to_uppercase();
+        let entry = entry?;
+        let (path, name) = (entry.path(), entry.file_name());
+        let name = name.to_string_lossy().to_uppercase();
         let begins = [
             "LICENSE",
             "LICENCE",

@@ -53,15 +53,8 @@ impl Own {
         let mut command = Command::new(env!("CARGO"));
         command
             .current_dir(crate::root())
-            .args([
-                "run",
-                "--quiet",
-                "--locked",
-                "--package",
-                "xtask",
-                "--",
-                "cluster",
-            ])
+            .args(["run", "--quiet", "--locked", "--package", "xtask", "--"])
+            .arg("cluster")
             .args(arguments);
         self.environment(&mut command);
         command
@@ -189,15 +182,13 @@ pub(crate) fn run(action: &Action) -> Result<()> {
 
 fn bring_up(place: &Place, nodes: u8, kind: &Kind) -> Result<()> {
     let this = std::env::current_exe().context("this program has no file")?;
-    up::up(
-        place,
-        &UpOptions {
-            nodes,
-            pods: kind.network(),
-            like: kind.like,
-            helper: vec![this, "cluster".into()],
-        },
-    )?;
+    let options = UpOptions {
+        nodes,
+        pods: kind.network(),
+        like: kind.like,
+        helper: vec![this, "cluster".into()],
+    };
+    up::up(place, &options)?;
     println!(
         "\nThe cluster runs. In this shell:\n\n  eval \"$(cargo xtask cluster env)\"\n  kubectl get pods --all-namespaces\n\nEnd it with `cargo xtask cluster down`."
     );

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use e2e_cluster::files::read;
 use e2e_cluster::tar::{Entry, Tree};
 use processes::{find, run};
 
@@ -63,10 +64,8 @@ impl System {
         let program = program
             .with_context(|| format!("{name} is not installed: run `xtask/setup --tests`"))?;
         let mut files = self.libraries(&program)?;
-        files.insert(
-            format!("usr/bin/{name}"),
-            Entry::File(0o755, read(&program)?),
-        );
+        let program = Entry::File(0o755, read(&program)?);
+        files.insert(format!("usr/bin/{name}"), program);
         Ok(files)
     }
 
@@ -99,15 +98,12 @@ impl System {
         let triplet = self.architecture.triplet();
         let places = match library.strip_prefix('/') {
             Some(path) => vec![path.to_owned()],
-            None => ["lib", "usr/lib"]
-                .iter()
-                .flat_map(|place| {
-                    [
-                        format!("{place}/{triplet}/{library}"),
-                        format!("{place}/{library}"),
-                    ]
-                })
-                .collect(),
+            None => vec![
+                format!("lib/{triplet}/{library}"),
+                format!("lib/{library}"),
+                format!("usr/lib/{triplet}/{library}"),
+                format!("usr/lib/{library}"),
+            ],
         };
         let mut places = places.into_iter();
         places
@@ -145,11 +141,9 @@ impl System {
 
     fn package(&self, name: &str) -> Result<Package> {
         let control = run(self.query().args(["--status", name]))?;
-        let field = |field: &str| {
-            let mut lines = control.lines();
-            let value = lines.find_map(|line| line.strip_prefix(field)?.strip_prefix(": "));
-            let value = value.with_context(|| format!("the package {name} has no {field}"));
-            value.map(str::to_owned)
+        let field = |wanted: &str| {
+            let value = field(&control, wanted).map(str::to_owned);
+            value.with_context(|| format!("the package {name} has no {wanted}"))
         };
         let short = field("Package")?;
         let copyright = format!("usr/share/doc/{short}/copyright");
@@ -171,19 +165,21 @@ impl System {
     }
 }
 
+/// A field of what Debian's tools keep about a package.
+fn field<'a>(control: &'a str, name: &str) -> Option<&'a str> {
+    let mut lines = control.lines();
+    lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
+}
+
 /// Where images hold what packages say about themselves, as scanners look for it.
 pub(crate) fn descriptions(packages: &BTreeSet<Package>) -> Result<Tree> {
     let mut files = Tree::new();
     for package in packages {
         let name = &package.name;
-        files.insert(
-            format!("var/lib/dpkg/status.d/{name}"),
-            Entry::File(0o644, package.control.clone().into_bytes()),
-        );
-        files.insert(
-            format!("usr/share/doc/{name}/copyright"),
-            Entry::File(0o644, package.copyright.clone()),
-        );
+        let control = Entry::File(0o644, package.control.clone().into_bytes());
+        files.insert(format!("var/lib/dpkg/status.d/{name}"), control);
+        let copyright = Entry::File(0o644, package.copyright.clone());
+        files.insert(format!("usr/share/doc/{name}/copyright"), copyright);
     }
     let release = Entry::File(0o644, read(Path::new("/usr/lib/os-release"))?);
     files.insert("etc/os-release".to_owned(), release);
@@ -248,11 +244,8 @@ fn download(architecture: Architecture) -> Result<PathBuf> {
             std::fs::remove_dir_all(directory)?;
         }
     }
-    let (status, lists, archives) = (
-        home.join("status"),
-        home.join("lists"),
-        cache.join("archives"),
-    );
+    let (status, lists) = (home.join("status"), home.join("lists"));
+    let archives = cache.join("archives");
     std::fs::create_dir_all(lists.join("lists/partial"))?;
     std::fs::create_dir_all(archives.join("partial"))?;
     std::fs::write(&status, "")?;
@@ -293,10 +286,7 @@ fn unpack(file: &Path, root: &Path) -> Result<(String, String)> {
     std::fs::write(notes.join("format"), "1\n")?;
     run(Command::new("dpkg-deb").arg("--extract").args([file, root]))?;
     let control = run(Command::new("dpkg-deb").arg("--field").arg(file))?;
-    let field = |name: &str| {
-        let mut lines = control.lines();
-        lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
-    };
+    let field = |name| field(&control, name);
     let package = field("Package").context("a package has a name")?.to_owned();
     let listed = match (field("Multi-Arch"), field("Architecture")) {
         (Some("same"), Some(architecture)) => format!("{package}:{architecture}"),
@@ -316,11 +306,6 @@ fn unpack(file: &Path, root: &Path) -> Result<(String, String)> {
     )?;
     let control = control.replacen('\n', "\nStatus: install ok installed\n", 1);
     Ok((package, control.trim_end().to_owned() + "\n"))
-}
-
-/// Reads a file, with its name in the error.
-pub(crate) fn read(path: &Path) -> Result<Vec<u8>> {
-    std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 #[cfg(test)]

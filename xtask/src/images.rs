@@ -12,13 +12,14 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
+use e2e_cluster::files;
 use e2e_cluster::image::write_all;
 use e2e_cluster::place::Place;
 
 use crate::architecture::Architecture;
 use crate::bill::Crates;
-use crate::debian::{Package, System, read};
+use crate::debian::{Package, System};
 use crate::{target_directory, workspace};
 pub(crate) use recipe::Build;
 use recipe::{RECIPES, Recipe};
@@ -87,11 +88,7 @@ fn chosen(only: &[String]) -> Vec<&'static Recipe> {
 /// Builds the programs and packs the images.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let wanted = chosen(&arguments.only);
-    let programs: Vec<&str> = wanted
-        .iter()
-        .flat_map(|recipe| recipe.programs)
-        .copied()
-        .collect();
+    let programs: Vec<&str> = wanted.iter().map(|recipe| recipe.program).collect();
     let directory = match &arguments.programs {
         Some(folder) => folder.clone(),
         None if arguments.profile == "dev" => development_programs(&programs)?,
@@ -173,8 +170,7 @@ pub(crate) fn development_programs(programs: &[&str]) -> Result<PathBuf> {
     workspace::build()?;
     let built = workspace::development_directory();
     let stripped = target_directory().join("images").join("programs");
-    std::fs::create_dir_all(&stripped)
-        .with_context(|| format!("cannot make {}", stripped.display()))?;
+    files::make_directory(&stripped)?;
     for program in programs {
         processes::run(
             Command::new("strip")

@@ -11,7 +11,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 
-use crate::{root, target_directory, workspace};
+use crate::{programs, root, target_directory, workspace};
 
 /// Options of `cargo xtask instructions`.
 #[derive(clap::Args, Default)]
@@ -46,9 +46,8 @@ struct Figure {
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let program = build(arguments.release || arguments.time)?;
     if arguments.time {
-        let timed = Command::new(&program).arg("time").status()?;
-        ensure!(timed.success(), "{} time failed", program.display());
-        return Ok(());
+        let failure = format!("{} time failed", program.display());
+        return programs::run_shown(Command::new(&program).arg("time"), &failure);
     }
     let figures = count(&program)?;
     if arguments.release {
@@ -65,10 +64,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     }
     let held = read(&page)?;
     let mut dearer = Vec::new();
-    for Figure {
-        name, instructions, ..
-    } in &figures
-    {
+    for figure in &figures {
+        let (name, instructions) = (&figure.name, figure.instructions);
         let known = held
             .iter()
             .find(|figure| figure.name == *name)
@@ -99,10 +96,8 @@ fn build(optimised: bool) -> Result<PathBuf> {
         workspace::build()?;
         return Ok(workspace::development_directory().join("instructions"));
     }
-    let built = workspace::cargo()
-        .args(["build", "--release", "--locked", "-p", "instructions"])
-        .status()?;
-    ensure!(built.success(), "the cases do not build");
+    let arguments = ["build", "--release", "--locked", "-p", "instructions"];
+    programs::run_shown(workspace::cargo().args(arguments), "the cases do not build")?;
     Ok(target_directory().join("release/instructions"))
 }
 

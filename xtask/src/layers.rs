@@ -4,12 +4,13 @@
 
 mod circles;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
-use cargo_metadata::{DependencyKind, Metadata, MetadataCommand, PackageId};
+use cargo_metadata::{Metadata, MetadataCommand};
 
+use crate::bill::built_in;
 use crate::root;
 
 /// Which workspace crates each crate may depend on. A crate that is not named here fails.
@@ -142,48 +143,19 @@ fn faults(metadata: &Metadata) -> Result<Vec<String>> {
         .resolve
         .as_ref()
         .context("cargo metadata resolved nothing")?;
-    let names: BTreeMap<&PackageId, &str> = metadata
-        .packages
-        .iter()
-        .map(|package| (&package.id, package.name.as_str()))
-        .collect();
-    // Edges that end up in the built crate: no development or build dependencies.
-    let edges: BTreeMap<&PackageId, Vec<&PackageId>> = resolve
-        .nodes
-        .iter()
-        .map(|node| {
-            let normal = node
-                .deps
-                .iter()
-                .filter(|dependency| {
-                    dependency
-                        .dep_kinds
-                        .iter()
-                        .any(|kind| kind.kind == DependencyKind::Normal)
-                })
-                .map(|dependency| &dependency.pkg)
-                .collect();
-            (&node.id, normal)
-        })
-        .collect();
-    let name = |id: &PackageId| names.get(id).copied().unwrap_or("?");
 
-    let members: BTreeSet<&str> = metadata
-        .workspace_members
-        .iter()
-        .map(|id| names.get(id).copied().unwrap_or("?"))
-        .collect();
     let mut faults = Vec::new();
     for id in &metadata.workspace_members {
-        let from = name(id);
+        let from = metadata[id].name.as_str();
         let Some((_, allowed)) = ALLOWED.iter().find(|(member, _)| *member == from) else {
             faults.push(format!(
                 "{from} is not in the table of layers (xtask/src/layers.rs)"
             ));
             continue;
         };
-        for to in edges.get(id).into_iter().flatten().map(|to| name(to)) {
-            if members.contains(to) && !allowed.contains(&to) {
+        for needed in built_in(&resolve[id]) {
+            let to = metadata[needed].name.as_str();
+            if metadata.workspace_members.contains(needed) && !allowed.contains(&to) {
                 faults.push(format!("{from} may not depend on {to}"));
             }
         }

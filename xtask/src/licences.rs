@@ -6,7 +6,6 @@ use std::process::Command;
 use anyhow::Result;
 use e2e_cluster::place::Place;
 
-use crate::programs;
 use crate::stage::Tally;
 use crate::workspace::cargo;
 
@@ -14,7 +13,7 @@ const VERSION: &str = "0.20.2";
 
 /// Where the program is, or is to be: that of the user, or one in the cache where Kubernetes is, too.
 fn program() -> Result<PathBuf> {
-    match programs::find("cargo-deny") {
+    match processes::find("cargo-deny") {
         Some(found) => Ok(found),
         None => Ok(home()?.join("bin/cargo-deny")),
     }

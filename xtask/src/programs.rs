@@ -1,8 +1,9 @@
 //! Are the programs there that a command needs? `xtask/setup` installs them.
 
-use std::path::PathBuf;
+use std::process::Command;
 
-use anyhow::{Result, bail};
+use anyhow::{Context, Result, bail, ensure};
+use processes::find;
 
 /// Fails with one line that names every missing program and the remedy.
 pub(crate) fn require(programs: &[&str], remedy: &str) -> Result<()> {
@@ -20,22 +21,16 @@ pub(crate) fn require(programs: &[&str], remedy: &str) -> Result<()> {
     )
 }
 
-/// The program's file on the search path, or in the places of system programs.
-pub(crate) fn find(program: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path)
-        .chain(["/usr/sbin", "/sbin"].map(PathBuf::from))
-        .map(|directory| directory.join(program))
-        .find(|file| file.is_file())
-}
-
 /// Whether this process may make network namespaces.
 pub(crate) fn is_root() -> bool {
-    std::fs::read_to_string("/proc/self/status").is_ok_and(|status| {
-        status
-            .lines()
-            .find_map(|line| line.strip_prefix("Uid:"))
-            .and_then(|ids| ids.split_whitespace().nth(1))
-            == Some("0")
-    })
+    nix::unistd::geteuid().is_root()
+}
+
+/// Runs a program whose output the user sees; `failure` is the error when it fails.
+pub(crate) fn run_shown(command: &mut Command, failure: &str) -> Result<()> {
+    let status = command.status();
+    let status =
+        status.with_context(|| format!("cannot start {}", command.get_program().display()))?;
+    ensure!(status.success(), "{failure}");
+    Ok(())
 }

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use e2e_cluster::files::{self, read};
 use e2e_cluster::tar::{Entry, Tree, compressed, pack};
 use processes::find;
 
 use crate::architecture::Architecture;
 use crate::bill::{Crates, PROGRAMS};
-use crate::debian::read;
 use crate::debian::{self, Package};
 use crate::images;
 use crate::windows::{self, PLUGIN};
@@ -60,8 +60,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     if directory.exists() {
         std::fs::remove_dir_all(&directory)?;
     }
-    std::fs::create_dir_all(&directory)
-        .with_context(|| format!("cannot make {}", directory.display()))?;
+    files::make_directory(&directory)?;
 
     let mut crates = Crates::of_programs(&architectures)?;
     if has_windows {
@@ -90,14 +89,14 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
         let system = ("windows", Architecture::Amd64.name());
         let program = windows::build(&arguments.profile)?;
         let content = archive(&program, &notices)?;
-        write(&directory.join(archive_name(PLUGIN, system)), &content)?;
+        files::write(&directory.join(archive_name(PLUGIN, system)), content)?;
         systems.push(system);
     }
     manifests::write(&helm, &directory)?;
     let bill = serde_json::to_vec_pretty(&crates.bill(&packages)?)?;
-    write(&directory.join(format!("getvpn-{VERSION}.cdx.json")), &bill)?;
+    files::write(&directory.join(format!("getvpn-{VERSION}.cdx.json")), bill)?;
     let plugin = krew::manifest(&systems, &directory, arguments.published_at.as_deref())?;
-    write(&directory.join("getvpn.yaml"), plugin.as_bytes())?;
+    files::write(&directory.join("getvpn.yaml"), plugin)?;
     finish(&directory)?;
     if arguments.profile == "dev" {
         println!(
@@ -159,7 +158,7 @@ fn pack_for(build: &images::Build<'_>, directory: &Path) -> Result<BTreeSet<Pack
     for program in PROGRAMS {
         let content = archive(&build.programs.join(program), build.notices)?;
         let name = archive_name(program, ("linux", architecture));
-        write(&directory.join(name), &content)?;
+        files::write(&directory.join(name), content)?;
     }
     for recipe in &package::PACKAGES {
         recipe.write(build, directory)?;
@@ -182,10 +181,7 @@ fn archive(file: &Path, notices: &str) -> Result<Vec<u8>> {
     compressed(&pack(&Tree::from([
         (program.into_owned(), Entry::File(0o755, read(file)?)),
         ("LICENSE".to_owned(), Entry::File(0o644, licence)),
-        (
-            "NOTICES".to_owned(),
-            Entry::File(0o644, notices.as_bytes().to_vec()),
-        ),
+        ("NOTICES".to_owned(), Entry::File(0o644, notices.into())),
     ]))?)
 }
 
@@ -197,7 +193,7 @@ fn finish(directory: &Path) -> Result<()> {
     }
     names.sort_unstable();
     let sums = sums(directory, &names)?;
-    write(&directory.join("SHA256SUMS"), sums.as_bytes())?;
+    files::write(&directory.join("SHA256SUMS"), sums)?;
     for name in &names {
         let size = std::fs::metadata(directory.join(name))?.len();
         println!("{:>8} KiB  {name}", size.div_ceil(1024));
@@ -211,8 +207,4 @@ fn sums(directory: &Path, names: &[String]) -> Result<String> {
     let mut sums = Command::new("sha256sum");
     sums.current_dir(directory).arg("--").args(names);
     Ok(processes::run(&mut sums)?)
-}
-
-fn write(file: &Path, content: &[u8]) -> Result<()> {
-    std::fs::write(file, content).with_context(|| format!("cannot write {}", file.display()))
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
+use e2e_cluster::files;
 use processes::run;
 
 use crate::stage::Tally;
@@ -23,8 +24,7 @@ pub(crate) fn prepare(tally: &mut Tally, own: &cluster::Own) -> Result<Option<Pa
         return Ok(None);
     }
     let folder = target_directory().join("released");
-    std::fs::create_dir_all(&folder)
-        .with_context(|| format!("cannot make {}", folder.display()))?;
+    files::make_directory(&folder)?;
     let mut unpacked = false;
     tally.call("the first version", || {
         unpack(&kept, &folder)?;

@@ -24,7 +24,6 @@ const REPEATED: usize = 12;
 struct Counts {
     passed: u64,
     failed: u64,
-    skipped: u64,
     /// The lines about tests that failed.
     lost: Vec<String>,
 }
@@ -34,10 +33,9 @@ impl Counts {
         if line.starts_with("test ") && line.ends_with(" ... FAILED") {
             self.lost.push(line.to_owned());
         }
-        if let Some((passed, failed, skipped)) = parse_result(line) {
+        if let Some((passed, failed, _)) = parse_result(line) {
             self.passed += passed;
             self.failed += failed;
-            self.skipped += skipped;
         }
     }
 }
@@ -48,7 +46,6 @@ pub(crate) struct Tally {
     start: Instant,
     pub(crate) passed: u64,
     pub(crate) failed: u64,
-    pub(crate) skipped: u64,
     times: Vec<(String, Duration, bool)>,
     /// What is worth repeating of stages that failed: the name of the stage and lines it wrote.
     failures: Vec<(String, Vec<String>)>,
@@ -61,7 +58,6 @@ impl Default for Tally {
             start: Instant::now(),
             passed: 0,
             failed: 0,
-            skipped: 0,
             times: Vec::new(),
             failures: Vec::new(),
             recorder: Recorder::default(),
@@ -72,7 +68,7 @@ impl Default for Tally {
 impl Tally {
     /// Runs a check that passes or fails as a whole.
     pub(crate) fn check(&mut self, name: &str, command: &mut Command) -> Result<bool> {
-        let (ok, _) = self.execute(name, command, |_| {})?;
+        let ok = self.execute(name, command, |_| {})?;
         self.count(u64::from(ok), u64::from(!ok));
         Ok(ok)
     }
@@ -96,7 +92,7 @@ impl Tally {
     pub(crate) fn cargo_test(&mut self, name: &str, command: &mut Command) -> Result<bool> {
         let mut counts = Counts::default();
         let mut recorder = std::mem::take(&mut self.recorder);
-        let (ok, _) = self.execute(name, command, |line| {
+        let ok = self.execute(name, command, |line| {
             recorder.line(line);
             counts.line(line);
         })?;
@@ -126,10 +122,9 @@ impl Tally {
         print!("{text}");
         self.times.push((name.to_owned(), took, ok));
         if !ok {
-            let lines = text.lines().rev().take(REPEATED).map(str::to_owned);
-            let lines: Vec<String> = lines.collect();
-            self.failures
-                .push((name.to_owned(), lines.into_iter().rev().collect()));
+            let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+            let last = lines.split_off(lines.len().saturating_sub(REPEATED));
+            self.failures.push((name.to_owned(), last));
         }
         self.count(u64::from(ok), u64::from(!ok));
         Ok(())
@@ -145,7 +140,6 @@ impl Tally {
             counts.failed = 1;
         }
         self.count(counts.passed, counts.failed);
-        self.skipped += counts.skipped;
         Ok(())
     }
 
@@ -183,7 +177,7 @@ impl Tally {
         name: &str,
         command: &mut Command,
         mut on_line: impl FnMut(&str),
-    ) -> Result<(bool, ())> {
+    ) -> Result<bool> {
         interrupt::check()?;
         println!("\n== {name} ({})\n$ {}", self.elapsed(), shown(command));
         std::io::stdout().flush()?;
@@ -220,7 +214,7 @@ impl Tally {
             let lines = errors.recv_timeout(2 * AFTERWARDS).unwrap_or_default();
             self.failures.push((name.to_owned(), lines.into()));
         }
-        Ok((ok, ()))
+        Ok(ok)
     }
 }
 
@@ -289,12 +283,8 @@ fn parse_result(line: &str) -> Option<(u64, u64, u64)> {
 }
 
 fn shown(command: &Command) -> String {
-    let mut words = vec![command.get_program().to_string_lossy().into_owned()];
-    words.extend(
-        command
-            .get_args()
-            .map(|word| word.to_string_lossy().into_owned()),
-    );
+    let words = std::iter::once(command.get_program()).chain(command.get_args());
+    let words: Vec<_> = words.map(|word| word.to_string_lossy()).collect();
     words.join(" ")
 }
 
@@ -342,7 +332,7 @@ mod self_tests {
         let mut command = Command::new("sh");
         command.args(["-c", "sleep 60 & echo $!"]);
         let mut line = String::new();
-        let (ok, ()) = tally
+        let ok = tally
             .execute("leaves something", &mut command, |said| {
                 line = said.to_owned()
             })

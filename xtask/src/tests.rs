@@ -163,17 +163,10 @@ struct Beside {
 impl Beside {
     fn start() -> Result<Self> {
         let build = licences::build()?;
+        let xtask = ["run", "--quiet", "--locked", "--package", "xtask", "--"];
         Ok(Self {
             // By way of cargo: this program's own file may have been built again since it started.
-            instructions: Ahead::start(cargo().args([
-                "run",
-                "--quiet",
-                "--locked",
-                "--package",
-                "xtask",
-                "--",
-                "instructions",
-            ]))?,
+            instructions: Ahead::start(cargo().args(xtask).arg("instructions"))?,
             simulation: Ahead::start(&simulation())?,
             cargo_deny: build.as_ref().map(Ahead::start).transpose()?,
         })
@@ -199,35 +192,18 @@ fn simulation() -> Command {
 
 fn static_checks(tally: &mut Tally) -> Result<()> {
     tally.check("format", cargo().args(["fmt", "--all", "--check"]))?;
-    tally.check(
-        "lints",
-        cargo().args([
-            "clippy",
-            "--workspace",
-            "--all-targets",
-            "--locked",
-            "--",
-            "-D",
-            "warnings",
-        ]),
-    )?;
+    let mut lints = cargo();
+    lints.args(["clippy", "--workspace", "--all-targets", "--locked"]);
+    tally.check("lints", lints.args(["--", "-D", "warnings"]))?;
     tally.check("kubectl plugin for Windows", &mut windows::check())?;
     tally.call("layers", layers::run);
     tally.call("generated files", generate::check);
     tally.call("conformance page", conformance::check_page);
     tally.cargo_test("pages", &mut workspace::tests(["pages"]))?;
-    tally.check(
-        "documentation",
-        cargo()
-            .args([
-                "doc",
-                "--workspace",
-                "--no-deps",
-                "--locked",
-                "--document-private-items",
-            ])
-            .env("RUSTDOCFLAGS", "-D warnings"),
-    )?;
+    let mut doc = cargo();
+    doc.args(["doc", "--workspace", "--no-deps", "--locked"]);
+    doc.arg("--document-private-items");
+    tally.check("documentation", doc.env("RUSTDOCFLAGS", "-D warnings"))?;
     Ok(())
 }
 
@@ -242,17 +218,11 @@ fn lab_tests(tally: &mut Tally) -> Result<()> {
         command.env("GETVPN_BIN_DIR", workspace::development_directory());
         command
     };
+    let mut together = lab(&["--skip", "alone::", TOGETHER]);
+    let mut alone = lab(&["alone::", "--test-threads=1"]);
     let outcome = tally
-        .cargo_test(
-            "lab and interoperability tests",
-            &mut lab(&["--skip", "alone::", TOGETHER]),
-        )
-        .and_then(|_| {
-            tally.cargo_test(
-                "lab tests that measure",
-                &mut lab(&["alone::", "--test-threads=1"]),
-            )
-        });
+        .cargo_test("lab and interoperability tests", &mut together)
+        .and_then(|_| tally.cargo_test("lab tests that measure", &mut alone));
     if interrupt::requested() {
         println!(
             "\nnote: the lab of a test may still be up: `kubectl-getvpn lab down` says which, and ends it"
@@ -285,10 +255,7 @@ fn on_other_clusters(tally: &mut Tally, own: &cluster::Own) -> Result<()> {
                 &mut own.xtask(&["install", "--profile", "dev"]),
             )?;
         if ready {
-            let mut tests = vec!["--show-output", "--test-threads=3"];
-            tests.extend(EVERYWHERE);
-            tests.extend(ALONE.iter().flat_map(|name| ["--skip", name]));
-            tally.cargo_test(&name("cluster tests"), &mut on(own, &tests))?;
+            tally.cargo_test(&name("cluster tests"), &mut together_on(own, EVERYWHERE))?;
         }
         tally.call(&name("end of the cluster"), || own.down());
     }
@@ -304,6 +271,14 @@ fn on(own: &cluster::Own, arguments: &[&str]) -> Command {
     command
 }
 
+/// Those of these cluster tests that can run side by side; of all, when none is named.
+fn together_on(own: &cluster::Own, names: &[&str]) -> Command {
+    let mut command = on(own, &["--show-output", "--test-threads=3"]);
+    command.args(names);
+    command.args(ALONE.iter().flat_map(|name| ["--skip", name]));
+    command
+}
+
 fn on_cluster(tally: &mut Tally, own: &cluster::Own) -> Result<()> {
     tally.cargo_test("charts", own.environment(&mut workspace::tests(["chart"])))?;
     let ready = tally.check("a cluster for the tests", &mut own.xtask(&["up"]))?
@@ -316,12 +291,9 @@ fn on_cluster(tally: &mut Tally, own: &cluster::Own) -> Result<()> {
             "admission rules, asked of the API server",
             own.environment(&mut workspace::tests(["cel_rules"])),
         )?;
-        let mut together = vec!["--show-output", "--test-threads=3"];
-        together.extend(ALONE.iter().flat_map(|name| ["--skip", name]));
-        tally.cargo_test("cluster tests", &mut on(own, &together))?;
-        let mut alone = vec!["--nocapture", "--test-threads=1"];
-        alone.extend(ALONE);
-        let mut tests = on(own, &alone);
+        tally.cargo_test("cluster tests", &mut together_on(own, &[]))?;
+        let mut tests = on(own, &["--nocapture", "--test-threads=1"]);
+        tests.args(ALONE);
         if let Some(folder) = released::prepare(tally, own)? {
             tests.env("GETVPN_RELEASED", folder);
         }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use cargo_metadata::{MetadataCommand, TargetKind};
 
 use crate::architecture::Architecture;
@@ -32,24 +32,14 @@ pub(crate) fn cargo() -> Command {
 
 /// Builds programs and examples for development, with the features that the tests build with.
 pub(crate) fn build() -> Result<()> {
-    let status = builder().status().context("cannot start cargo")?;
-    if !status.success() {
-        bail!("the workspace does not build");
-    }
-    Ok(())
+    programs::run_shown(&mut builder(), "the workspace does not build")
 }
 
 /// The command of [`build`].
 pub(crate) fn builder() -> Command {
     let mut command = cargo();
-    command.args([
-        "build",
-        "--workspace",
-        "--bins",
-        "--examples",
-        "--locked",
-        "--quiet",
-    ]);
+    command.args(["build", "--workspace", "--bins", "--examples"]);
+    command.args(["--locked", "--quiet"]);
     command
 }
 
@@ -59,17 +49,11 @@ pub(crate) fn build_for_demo() -> Result<PathBuf> {
         "building the demo's programs; from nothing that takes some minutes on two cores\n\
          They are for this machine and for trying things out: `cargo xtask build` makes the ones to use elsewhere."
     );
-    let status = cargo()
-        .args(["build", "--workspace", "--locked"])
-        .args(
-            ["keyserver", "gm-sidecar", "kubectl-getvpn", "getvpn-demo"]
-                .map(|name| format!("--bin={name}")),
-        )
-        .status()
-        .context("cannot start cargo")?;
-    if !status.success() {
-        bail!("the programs do not build");
-    }
+    let names = ["keyserver", "gm-sidecar", "kubectl-getvpn", "getvpn-demo"];
+    let mut command = cargo();
+    command.args(["build", "--workspace", "--locked"]);
+    command.args(names.map(|name| format!("--bin={name}")));
+    programs::run_shown(&mut command, "the programs do not build")?;
     Ok(development_directory())
 }
 
@@ -125,17 +109,12 @@ pub(crate) fn build_static(
     println!(
         "building the programs for {target} ({profile}); from nothing that takes a quarter of an hour on two cores"
     );
-    let status = cargo()
+    let mut command = cargo();
+    command
         // A static program cannot be asked for without a target: compiler plug-ins would be static too, which they
         // cannot be.
-        .args([
-            "build",
-            "--locked",
-            "--profile",
-            profile,
-            "--target",
-            target,
-        ])
+        .args(["build", "--locked", "--profile", profile])
+        .args(["--target", target])
         .args(["--workspace", "--exclude", "xtask"])
         .args(selected)
         // Since release 2.34 glibc has the ways to DNS and /etc/hosts in itself, so that a static program resolves
@@ -144,12 +123,8 @@ pub(crate) fn build_static(
         // that into a program that somebody uses: of two such flags the later one, this, holds.
         .env("RUSTFLAGS", format!("{FOR_USE} {}", flags.join(" ")).trim())
         .env("GETVPN_COMMIT", revision::short().unwrap_or_default())
-        .envs(environment.iter().copied())
-        .status()
-        .context("cannot start cargo")?;
-    if !status.success() {
-        bail!("the programs do not build");
-    }
+        .envs(environment.iter().copied());
+    programs::run_shown(&mut command, "the programs do not build")?;
     let directory = if profile == "dev" { "debug" } else { profile };
     Ok(target_directory().join(target).join(directory))
 }

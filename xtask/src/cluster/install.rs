@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use e2e_cluster::place::Place;
 use e2e_cluster::{kubectl, status};
 
@@ -18,11 +18,8 @@ pub(super) fn install(place: &Place, profile: &str) -> Result<()> {
         bail!("no cluster runs: `cargo xtask cluster up`");
     }
     images::run(&images::Arguments::all(profile))?;
-    let installed = call(
-        kubectl::kubectl(place)?.args(["-n", SYSTEM, "get", "deployment", "getvpn-operator"]),
-        Output::Hidden,
-    )
-    .is_ok();
+    let operator = ["-n", SYSTEM, "get", "deployment", "getvpn-operator"];
+    let installed = processes::run(kubectl::kubectl(place)?.args(operator)).is_ok();
     // Where namespaces are `restricted` unless they say otherwise, the agents of nodes could not run.
     let namespace = format!(
         "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {SYSTEM}\n  labels:\n    pod-security.kubernetes.io/enforce: privileged\n"
@@ -39,7 +36,7 @@ pub(super) fn install(place: &Place, profile: &str) -> Result<()> {
     helm.args(["--namespace", SYSTEM, "--create-namespace"]);
     helm.args(["--set", e2e_cluster::CHART_VALUES]);
     helm.args(["--wait", "--timeout", "600s"]);
-    call(&mut helm, Output::Hidden)?;
+    processes::run(&mut helm)?;
     if installed {
         // The tag of an image made here does not change with its content.
         let parts = ["deploy/getvpn-operator", "ds/getvpn-node-agent"];
@@ -47,7 +44,7 @@ pub(super) fn install(place: &Place, profile: &str) -> Result<()> {
             for part in parts {
                 let rollout = ["-n", SYSTEM, "rollout", action, part];
                 let rollout = rollout.into_iter().chain(more);
-                call(kubectl::kubectl(place)?.args(rollout), Output::Shown)?;
+                call(kubectl::kubectl(place)?.args(rollout))?;
             }
         }
     }
@@ -63,31 +60,10 @@ pub(super) fn quickstart(profile: &str) -> Result<()> {
     } else {
         workspace::program_directory()
     };
-    call(
-        &mut Command::new(programs.join("getvpn-quickstart")),
-        Output::Shown,
-    )
+    call(&mut Command::new(programs.join("getvpn-quickstart")))
 }
 
-/// What happens with the output of a program.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Output {
-    Shown,
-    /// Shown only when it fails.
-    Hidden,
-}
-
-fn call(command: &mut Command, output: Output) -> Result<()> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    if output == Output::Hidden {
-        processes::run(command)?;
-        return Ok(());
-    }
-    let status = command
-        .status()
-        .with_context(|| format!("cannot start {program}"))?;
-    if !status.success() {
-        bail!("{program} failed: see above");
-    }
-    Ok(())
+fn call(command: &mut Command) -> Result<()> {
+    let failure = format!("{} failed: see above", command.get_program().display());
+    crate::programs::run_shown(command, &failure)
 }

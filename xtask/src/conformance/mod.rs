@@ -8,6 +8,7 @@ mod page;
 mod results;
 mod rows;
 
+use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context, Result, bail};
@@ -73,7 +74,7 @@ fn compare(text: &str) -> Result<()> {
 /// Rows, the tests that claim them, and the reasons of those that nothing shows.
 pub(crate) struct Survey {
     rows: Vec<rows::Row>,
-    exceptions: Vec<rows::Exception>,
+    exceptions: BTreeMap<u16, String>,
     tests: Vec<markers::Test>,
 }
 
@@ -88,18 +89,12 @@ impl Survey {
                 bail!("{}: there is no row {number}", test.place());
             }
         }
-        for exception in &exceptions {
-            if !known(exception.number) {
-                bail!("exceptions: there is no row {}", exception.number);
+        for &number in exceptions.keys() {
+            if !known(number) {
+                bail!("exceptions: there is no row {number}");
             }
-            if tests
-                .iter()
-                .any(|test| test.rows.contains(&exception.number))
-            {
-                bail!(
-                    "row {} has a reason not to be shown, and a test that shows it",
-                    exception.number
-                );
+            if tests.iter().any(|test| test.rows.contains(&number)) {
+                bail!("row {number} has a reason not to be shown, and a test that shows it");
             }
         }
         Ok(Self {
@@ -116,26 +111,16 @@ impl Survey {
             .collect()
     }
 
-    fn exception(&self, number: u16) -> Option<&rows::Exception> {
-        self.exceptions
-            .iter()
-            .find(|exception| exception.number == number)
-    }
-
     /// The row whose test serves for this one too, for rows that only say "See N".
     fn shown(&self, row: &rows::Row) -> bool {
-        !self.tests_of(row.number).is_empty()
-            || (!row.see.is_empty()
-                && row
-                    .see
-                    .iter()
-                    .all(|number| !self.tests_of(*number).is_empty()))
+        let has_test = |number: &u16| !self.tests_of(*number).is_empty();
+        has_test(&row.number) || (!row.see.is_empty() && row.see.iter().all(has_test))
     }
 
     fn open(&self) -> Vec<u16> {
         self.rows
             .iter()
-            .filter(|row| !self.shown(row) && self.exception(row.number).is_none())
+            .filter(|row| !self.shown(row) && !self.exceptions.contains_key(&row.number))
             .map(|row| row.number)
             .collect()
     }

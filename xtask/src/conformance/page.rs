@@ -10,9 +10,7 @@ Every behaviour has a number and a check; the tests named in its row assert that
 ";
 
 pub(super) fn render(survey: &Survey) -> String {
-    let mut text = String::from(HEAD);
-    text.push_str(&survey.counts());
-    text.push_str(".\n");
+    let mut text = format!("{HEAD}{}.\n", survey.counts());
     let mut section = "";
     for row in &survey.rows {
         if row.section != section {
@@ -21,13 +19,9 @@ pub(super) fn render(survey: &Survey) -> String {
                 "\n## {section}\n\n| No. | Behaviour | Check | Shown by |\n|---|---|---|---|\n"
             ));
         }
-        text.push_str(&format!(
-            "| {} | {} | {} | {} |\n",
-            row.number,
-            row.item,
-            row.check,
-            evidence(survey, row)
-        ));
+        let (number, item, check) = (row.number, &row.item, &row.check);
+        let shown_by = evidence(survey, row);
+        text.push_str(&format!("| {number} | {item} | {check} | {shown_by} |\n"));
     }
     text
 }
@@ -38,8 +32,8 @@ fn evidence(survey: &Survey, row: &super::rows::Row) -> String {
         let names = tests.iter().map(|test| format!("`{}`", test.place()));
         return names.collect::<Vec<_>>().join("; ");
     }
-    if let Some(exception) = survey.exception(row.number) {
-        return exception.reason.clone();
+    if let Some(reason) = survey.exceptions.get(&row.number) {
+        return reason.clone();
     }
     if survey.shown(row) {
         return format!("rows {}", super::rows::spans(&row.see));

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result};
+use e2e_cluster::files;
 
 use super::Survey;
 use crate::target_directory;
@@ -55,7 +56,7 @@ impl Recorder {
             .iter()
             .map(|(name, passed)| format!("{name}\t{}\n", if *passed { "ok" } else { "FAILED" }))
             .collect();
-        fs::write(file(), text).with_context(|| format!("cannot write {}", file().display()))
+        files::write(&file(), text)
     }
 }
 

@@ -1,5 +1,6 @@
 //! The numbered behaviours, and the reasons of those that no test shows.
 
+use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context, Result, bail};
@@ -18,49 +19,39 @@ pub(super) struct Row {
     pub(super) see: Vec<u16>,
 }
 
-/// Why nothing here shows a row.
-pub(super) struct Exception {
-    pub(super) number: u16,
-    pub(super) reason: String,
-}
-
 pub(super) fn read() -> Result<Vec<Row>> {
-    let rows: Vec<Row> = lines(ROWS)?
-        .into_iter()
-        .map(|cells| match cells.as_slice() {
-            [number, section, item, check] => Ok(Row {
-                number: number
-                    .parse()
-                    .with_context(|| format!("{ROWS}: {number}"))?,
-                section: section.clone(),
-                item: item.clone(),
-                check: check.clone(),
-                see: pointer(check),
-            }),
-            other => bail!("{ROWS}: four cells expected, found {other:?}"),
-        })
-        .collect::<Result<_>>()?;
-    for (expected, row) in (1..).zip(&rows) {
-        if row.number != expected {
-            bail!("{ROWS}: row {} stands where {expected} belongs", row.number);
+    let mut rows = Vec::new();
+    for (expected, cells) in (1..).zip(lines(ROWS)?) {
+        let [number, section, item, check] = match <[String; 4]>::try_from(cells) {
+            Ok(cells) => cells,
+            Err(other) => bail!("{ROWS}: four cells expected, found {other:?}"),
+        };
+        let number = parse(ROWS, &number)?;
+        if number != expected {
+            bail!("{ROWS}: row {number} stands where {expected} belongs");
         }
+        rows.push(Row {
+            see: pointer(&check),
+            number,
+            section,
+            item,
+            check,
+        });
     }
     Ok(rows)
 }
 
-pub(super) fn read_exceptions() -> Result<Vec<Exception>> {
-    lines(EXCEPTIONS)?
-        .into_iter()
-        .map(|cells| match cells.as_slice() {
-            [number, reason] if !reason.is_empty() => Ok(Exception {
-                number: number
-                    .parse()
-                    .with_context(|| format!("{EXCEPTIONS}: {number}"))?,
-                reason: reason.clone(),
-            }),
-            other => bail!("{EXCEPTIONS}: a number and a reason expected, found {other:?}"),
-        })
-        .collect()
+/// Why nothing here shows a row, by its number.
+pub(super) fn read_exceptions() -> Result<BTreeMap<u16, String>> {
+    let exception = |cells: Vec<String>| match cells.as_slice() {
+        [number, reason] if !reason.is_empty() => Ok((parse(EXCEPTIONS, number)?, reason.clone())),
+        other => bail!("{EXCEPTIONS}: a number and a reason expected, found {other:?}"),
+    };
+    lines(EXCEPTIONS)?.into_iter().map(exception).collect()
+}
+
+fn parse(path: &str, number: &str) -> Result<u16> {
+    number.parse().with_context(|| format!("{path}: {number}"))
 }
 
 fn lines(path: &str) -> Result<Vec<Vec<String>>> {

@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
+use e2e_cluster::files::read_text;
 
 use super::template::{Wrapping, wrap};
 use super::values;
@@ -31,7 +32,7 @@ fn definitions(root: &Path) -> Result<()> {
         for entry in fs::read_dir(root.join("crds/generated"))? {
             let name = entry?.file_name();
             let origin = format!("crds/generated/{}", name.display());
-            let manifest = read(&root.join(&origin))?;
+            let manifest = read_text(&root.join(&origin))?;
             let wrapping = Wrapping {
                 origin: &origin,
                 condition,
@@ -54,7 +55,7 @@ fn policies(root: &Path) -> Result<()> {
         condition: Some(".Values.injection.policy.enabled"),
         metadata: "getvpn.metadata",
     };
-    let text = wrap(&read(&root.join(origin))?, &wrapping)?;
+    let text = wrap(&read_text(&root.join(origin))?, &wrapping)?;
     if !text.contains(NAMESPACES) {
         bail!("{origin}: no policy is for `{}`", NAMESPACES.trim());
     }
@@ -72,10 +73,10 @@ fn policies(root: &Path) -> Result<()> {
 
 /// The table of values: in the chart's own README, and as a page of the reference.
 fn readme(root: &Path) -> Result<()> {
-    let values = read(&root.join("charts/getvpn/values.yaml"))?;
+    let values = read_text(&root.join("charts/getvpn/values.yaml"))?;
     let table = values::table(&values::read(&values)?);
     let path = root.join("charts/getvpn/README.md");
-    let text = read(&path)?;
+    let text = read_text(&path)?;
     let (Some(begin), Some(end)) = (text.find(BEGIN), text.find(END)) else {
         bail!("{}: the marks around the values are gone", path.display());
     };
@@ -89,8 +90,4 @@ fn readme(root: &Path) -> Result<()> {
     );
     fs::write(root.join("docs/reference/helm-values.md"), page)?;
     Ok(())
-}
-
-pub(super) fn read(path: &Path) -> Result<String> {
-    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, bail};
+use e2e_cluster::files::read_text;
 use e2e_cluster::kubectl;
 use e2e_cluster::place::Place;
 
-use super::chart::read;
 use super::snapshot::Snapshot;
 
 /// What the rendering depends on.
@@ -31,7 +31,7 @@ pub(crate) fn write(root: &Path) -> Result<()> {
     let fingerprint = format!("{:016x}\n", Snapshot::take(root, INPUTS)?.fingerprint());
     let base = root.join(BASE);
     let Some(helm) = helm() else {
-        if read(&base.join(FINGERPRINT)).ok().as_ref() == Some(&fingerprint) {
+        if read_text(&base.join(FINGERPRINT)).ok().as_ref() == Some(&fingerprint) {
             println!("note: no Helm on this machine; the Kustomize base was made from this chart");
             return Ok(());
         }
@@ -66,16 +66,10 @@ pub(crate) fn helm() -> Option<PathBuf> {
 pub(crate) fn render(root: &Path, helm: &Path, values: &[&str]) -> Result<(String, String)> {
     let output = Command::new(helm)
         .current_dir(root)
-        .args([
-            "template",
-            "getvpn",
-            "charts/getvpn",
-            "--namespace",
-            "getvpn-system",
-            "--no-hooks",
-            // The registry is written into the base afterwards.
-            "--is-upgrade",
-        ])
+        .args(["template", "getvpn", "charts/getvpn"])
+        .args(["--namespace", "getvpn-system", "--no-hooks"])
+        // The registry is written into the base afterwards.
+        .arg("--is-upgrade")
         .args(values.iter().flat_map(|value| ["--set", value]))
         .output()
         .context("cannot start helm")?;

@@ -8,9 +8,9 @@ mod values;
 
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 
-use crate::{root, target_directory};
+use crate::{programs, root, target_directory};
 use snapshot::Snapshot;
 
 /// Everything that is generated: files and whole directories.
@@ -56,21 +56,10 @@ pub(crate) fn check() -> Result<()> {
 fn write() -> Result<()> {
     crate::workspace::build()?;
     for generator in ["generate", "generate-operator", "reference"] {
-        example(generator)?;
+        let mut example = Command::new(target_directory().join("debug/examples").join(generator));
+        let failure = format!("the generator `{generator}` failed");
+        programs::run_shown(example.current_dir(root()), &failure)?;
     }
     chart::write(root())?;
     kustomize::write(root())
-}
-
-/// Runs a generator that is an example of one of our crates, and built.
-fn example(name: &str) -> Result<()> {
-    let program = target_directory().join("debug/examples").join(name);
-    let status = Command::new(&program)
-        .current_dir(root())
-        .status()
-        .with_context(|| format!("cannot start {}", program.display()))?;
-    if !status.success() {
-        bail!("the generator `{name}` failed");
-    }
-    Ok(())
 }

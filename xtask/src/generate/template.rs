@@ -14,15 +14,12 @@ pub(crate) struct Wrapping<'a> {
 
 /// The template for `manifest`, one or several YAML documents with a `metadata` of nothing but a name.
 pub(crate) fn wrap(manifest: &str, wrapping: &Wrapping<'_>) -> Result<String> {
+    let (origin, metadata) = (wrapping.origin, wrapping.metadata);
     if manifest.contains("{{") {
-        bail!(
-            "{}: `{{{{` would be taken for a template's action",
-            wrapping.origin
-        );
+        bail!("{origin}: `{{{{` would be taken for a template's action");
     }
     let mut text = format!(
-        "{{{{- /* Generated from {} by `cargo xtask generate`. Do not edit. */}}}}\n",
-        wrapping.origin
+        "{{{{- /* Generated from {origin} by `cargo xtask generate`. Do not edit. */}}}}\n"
     );
     if let Some(condition) = wrapping.condition {
         text.push_str(&format!("{{{{- if {condition} }}}}\n"));
@@ -39,20 +36,16 @@ pub(crate) fn wrap(manifest: &str, wrapping: &Wrapping<'_>) -> Result<String> {
             in_metadata = true;
         } else if in_metadata && line.starts_with("  name: ") {
             text.push_str(&format!(
-                "  {{{{- include \"{}\" . | nindent 2 }}}}\n",
-                wrapping.metadata
+                "  {{{{- include \"{metadata}\" . | nindent 2 }}}}\n"
             ));
             in_metadata = false;
             documents += 1;
         } else if in_metadata {
-            bail!(
-                "{}: `metadata` has more than a name: `{line}`",
-                wrapping.origin
-            );
+            bail!("{origin}: `metadata` has more than a name: `{line}`");
         }
     }
     if documents != manifest.lines().filter(|line| *line == "metadata:").count() || documents == 0 {
-        bail!("{}: an object has no name", wrapping.origin);
+        bail!("{origin}: an object has no name");
     }
     if wrapping.condition.is_some() {
         text.push_str("{{- end }}\n");

@@ -38,8 +38,7 @@ pub(crate) fn read(text: &str) -> Result<Vec<Entry>> {
             bail!("values.yaml:{}: neither key nor comment", number + 1);
         };
         let default = default.trim().to_owned();
-        if let Some(from) = whole.filter(|from| indent > *from && comment.is_empty()) {
-            whole = Some(from);
+        if whole.is_some_and(|from| indent > from && comment.is_empty()) {
             append(&mut entries, key, &default);
             continue;
         }

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
+use e2e_cluster::files::read;
 use e2e_cluster::image::Image;
 use e2e_cluster::tar::{Entry, Tree};
 
-use super::read;
 use crate::debian::{self, Package, System};
 use crate::{revision, root};
 
@@ -38,8 +38,8 @@ pub(crate) struct Build<'a> {
 pub(super) struct Recipe {
     /// Name below `docker.io/getvpn/`, and of the archive.
     pub(super) name: &'static str,
-    /// Our programs. The first is what a container runs.
-    pub(super) programs: &'static [&'static str],
+    /// Our program, which a container runs.
+    pub(super) program: &'static str,
     title: &'static str,
     user: &'static str,
     /// Programs of this machine, with the libraries they need.
@@ -52,7 +52,7 @@ pub(super) struct Recipe {
 pub(super) const RECIPES: [Recipe; 4] = [
     Recipe {
         name: "keyserver",
-        programs: &["keyserver"],
+        program: "keyserver",
         title: "Cooperative key server of GET VPN groups",
         user: NOBODY,
         system: &[],
@@ -60,7 +60,7 @@ pub(super) const RECIPES: [Recipe; 4] = [
     },
     Recipe {
         name: "operator",
-        programs: &["operator"],
+        program: "operator",
         title: "Kubernetes operator of GET VPN groups",
         user: NOBODY,
         system: &[],
@@ -68,7 +68,7 @@ pub(super) const RECIPES: [Recipe; 4] = [
     },
     Recipe {
         name: "gm-sidecar",
-        programs: &["gm-sidecar"],
+        program: "gm-sidecar",
         title: "Member of GET VPN groups",
         user: ROOT,
         system: &["nft"],
@@ -76,7 +76,7 @@ pub(super) const RECIPES: [Recipe; 4] = [
     },
     Recipe {
         name: "e2e-tools",
-        programs: &["probe"],
+        program: "probe",
         title: "Tools for tests of getvpn, not for use elsewhere",
         user: NOBODY,
         system: &["iperf3", "ping", "etcd", "etcdctl"],
@@ -92,26 +92,18 @@ impl Recipe {
 
     /// The image, and the packages that parts of it are from.
     pub(super) fn image(&self, build: &Build<'_>) -> Result<(Image, BTreeSet<Package>)> {
-        let (mut files, mut own) = (Tree::new(), Tree::new());
-        let mut is_static = false;
-        for program in self.programs {
-            let file = build.programs.join(program);
-            let libraries = build.system.libraries(&file)?;
-            is_static |= libraries.is_empty();
-            files.extend(libraries);
-            own.insert(
-                format!("usr/bin/{program}"),
-                Entry::File(0o755, read(&file)?),
-            );
-        }
+        let file = build.programs.join(self.program);
+        let path = format!("usr/bin/{}", self.program);
+        let mut files = build.system.libraries(&file)?;
+        let is_static = files.is_empty();
         for program in self.system {
             files.extend(build.system.program_with_libraries(program)?);
         }
         let mut entry_point = Vec::new();
         if self.tools {
             files.extend(shell(build.system)?);
-        } else if let Some(program) = self.programs.first() {
-            entry_point.push(format!("/usr/bin/{program}"));
+        } else {
+            entry_point.push(format!("/{path}"));
         }
         // The shell's tools are links, and have the names of programs that are not here.
         let held = files.iter().filter_map(|(path, entry)| match entry {
@@ -124,7 +116,7 @@ impl Recipe {
         }
         packages.extend(debian::package_of_authorities()?);
         files.extend(debian::descriptions(&packages)?);
-        files.extend(own);
+        files.insert(path, Entry::File(0o755, read(&file)?));
         files.extend(self.common(build.notices)?);
         let labels = [
             ("title", Some(format!("getvpn {}", self.name))),
@@ -154,33 +146,21 @@ impl Recipe {
     fn common(&self, notices: &str) -> Result<Tree> {
         let mut files = Tree::new();
         // The sidecar's probes name the program by a path that does not depend on how an image is laid out.
-        if let [program] = self.programs
-            && !self.tools
-        {
-            files.insert(
-                (*program).to_owned(),
-                Entry::Link(format!("usr/bin/{program}")),
-            );
+        if !self.tools {
+            let link = Entry::Link(format!("usr/bin/{}", self.program));
+            files.insert(self.program.to_owned(), link);
         }
         let mut add = |path: &str, content: Vec<u8>| {
             files.insert(path.to_owned(), Entry::File(0o644, content));
         };
-        add(
-            "usr/share/doc/getvpn/LICENSE",
-            read(&root().join("LICENSE"))?,
-        );
+        let licence = read(&root().join("LICENSE"))?;
+        add("usr/share/doc/getvpn/LICENSE", licence);
         add("usr/share/doc/getvpn/NOTICES", notices.as_bytes().to_vec());
         // Names of the two users; /etc/hosts is asked before DNS.
-        for (path, text) in [
-            (
-                "etc/passwd",
-                "root:x:0:0:root:/:/nologin\nnonroot:x:65532:65532:nonroot:/:/nologin\n",
-            ),
-            ("etc/group", "root:x:0:\nnonroot:x:65532:\n"),
-            ("etc/nsswitch.conf", "hosts: files dns\n"),
-        ] {
-            add(path, text.as_bytes().to_vec());
-        }
+        let users = b"root:x:0:0:root:/:/nologin\nnonroot:x:65532:65532:nonroot:/:/nologin\n";
+        add("etc/passwd", users.to_vec());
+        add("etc/group", b"root:x:0:\nnonroot:x:65532:\n".to_vec());
+        add("etc/nsswitch.conf", b"hosts: files dns\n".to_vec());
         add(AUTHORITIES, debian::authorities()?);
         files.insert("tmp".to_owned(), Entry::Directory(0o1777));
         Ok(files)
@@ -193,10 +173,8 @@ fn shell(system: &System) -> Result<Tree> {
     let mut files = system.program_with_libraries("busybox")?;
     let list = processes::run(Command::new("busybox").arg("--list"))?;
     for name in list.lines().filter(|name| *name != "busybox") {
-        files.insert(
-            format!("bin/{name}"),
-            Entry::Link("/usr/bin/busybox".to_owned()),
-        );
+        let link = Entry::Link("/usr/bin/busybox".to_owned());
+        files.insert(format!("bin/{name}"), link);
     }
     Ok(files)
 }

@@ -83,13 +83,9 @@ fn named_in(text: &str) -> impl Iterator<Item = String> {
 }
 
 fn first_word(text: &str) -> Option<String> {
-    let word = text
-        .trim()
-        .split(|letter: char| !letter.is_alphanumeric() && letter != '_');
-    word.into_iter()
-        .next()
-        .filter(|word| !word.is_empty())
-        .map(str::to_owned)
+    let is_apart = |letter: char| !letter.is_alphanumeric() && letter != '_';
+    let word = text.trim().split(is_apart).next()?;
+    (!word.is_empty()).then(|| word.to_owned())
 }
 
 /// Every set of modules that reach each other.

@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use e2e_cluster::files;
 use processes::run;
 
-use super::write as write_file;
-use crate::debian::read;
 use crate::generate::kustomize;
 use crate::root;
 
@@ -25,18 +24,17 @@ pub(super) fn write(helm: &Path, directory: &Path) -> Result<()> {
             .arg("--destination")
             .arg(directory))?;
     }
-    write_file(&directory.join("install.yaml"), install(helm)?.as_bytes())
+    files::write(&directory.join("install.yaml"), install(helm)?)
 }
 
 /// The Kustomize base in one file, for images that were copied to the nodes.
 fn install(helm: &Path) -> Result<String> {
-    let namespace = read(&root().join(kustomize::BASE).join("namespace.yaml"))?;
+    let namespace = files::read_text(&root().join(kustomize::BASE).join("namespace.yaml"))?;
     let (definitions, objects) = kustomize::render(root(), helm, &["global.imagesOnNodes=true"])?;
     Ok(format!(
         "# getvpn {}, for clusters whose nodes have its images: they are never pulled.\n\
-         # kubectl apply --server-side -f install.yaml\n{}{definitions}{objects}",
-        super::VERSION,
-        String::from_utf8(namespace)?
+         # kubectl apply --server-side -f install.yaml\n{namespace}{definitions}{objects}",
+        super::VERSION
     ))
 }
 

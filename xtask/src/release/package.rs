@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
+use e2e_cluster::files::read;
 use e2e_cluster::tar::{Entry, Tree, pack};
 use processes::run;
 
 use super::VERSION;
-use crate::debian::read;
 use crate::images::Build;
 use crate::root;
 
@@ -82,33 +82,17 @@ impl Recipe {
         ]);
         let unit = format!("{name}.service");
         let control = self.control(build.system.architecture.name(), size, &depends);
-        let licence = root().join("LICENSE");
-        for (path, mode, content) in [
-            ("DEBIAN/control".to_owned(), 0o644, control.into_bytes()),
-            (
-                "DEBIAN/postinst".to_owned(),
-                0o755,
-                read(&own.join("postinst"))?,
-            ),
-            ("DEBIAN/prerm".to_owned(), 0o755, read(&own.join("prerm"))?),
-            (
-                format!("usr/lib/systemd/system/{unit}"),
-                0o644,
-                read(&own.join(unit))?,
-            ),
-            (
-                format!("usr/share/doc/{name}/copyright"),
-                0o644,
-                build.notices.as_bytes().to_vec(),
-            ),
-            (
-                format!("usr/share/doc/{name}/LICENSE"),
-                0o644,
-                read(&licence)?,
-            ),
-        ] {
-            tree.insert(path, Entry::File(mode, content));
-        }
+        let mut add = |path: &str, mode, content| {
+            tree.insert(path.to_owned(), Entry::File(mode, content));
+        };
+        add("DEBIAN/control", 0o644, control.into_bytes());
+        add("DEBIAN/postinst", 0o755, read(&own.join("postinst"))?);
+        add("DEBIAN/prerm", 0o755, read(&own.join("prerm"))?);
+        let service = read(&own.join(&unit))?;
+        add(&format!("usr/lib/systemd/system/{unit}"), 0o644, service);
+        let (notices, licence) = (build.notices.into(), read(&root().join("LICENSE"))?);
+        add(&format!("usr/share/doc/{name}/copyright"), 0o644, notices);
+        add(&format!("usr/share/doc/{name}/LICENSE"), 0o644, licence);
         Ok(tree)
     }
 
