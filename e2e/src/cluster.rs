@@ -114,22 +114,19 @@ impl Cluster {
 
     /// A program in the network of a machine of the cluster.
     pub fn on_machine(&self, machine: &str, program: &str) -> Command {
-        let mut command = Command::new("ip");
-        command
-            .args([
-                "netns",
-                "exec",
-                &e2e_cluster::names::of(&self.place, machine),
-            ])
-            .arg(program);
-        command
+        processes::inside(&e2e_cluster::names::of(&self.place, machine), program)
+    }
+
+    /// The pods of the operator.
+    pub(crate) fn operators(&self) -> Result<Vec<Value>> {
+        let label = "app.kubernetes.io/component=operator";
+        self.items(&["-n", SYSTEM, "pods", "-l", label])
     }
 
     /// The sum of the operators' metrics whose lines begin so.
     pub fn of_operators(&self, start: &str) -> Result<f64> {
-        let label = "app.kubernetes.io/component=operator";
         let mut sum = 0.0;
-        for operator in self.items(&["-n", SYSTEM, "pods", "-l", label])? {
+        for operator in self.operators()? {
             // One that is only being made has counted nothing.
             let Ok(address) = ip(&operator) else { continue };
             let mut ask = self.on_machine(NODES[0], "curl");

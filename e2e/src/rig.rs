@@ -18,7 +18,7 @@ use testbed::state::{Lab, Node};
 use testbed::up::{UpOptions, up};
 use testbed::{control, down, node_control, ping};
 
-use crate::traffic::{self, CANARY, Plan, Traffic};
+use crate::traffic::{CANARY, Plan, Traffic};
 use crate::wire::Recording;
 
 /// UDP port of test traffic.
@@ -117,11 +117,8 @@ impl Rig {
 
     /// The first group's name.
     pub fn group(&self) -> String {
-        self.lab
-            .groups
-            .first()
-            .map(|group| group.policy.name.clone())
-            .unwrap_or_default()
+        let first = self.lab.groups.first();
+        first.map_or_else(String::new, |group| group.policy.name.clone())
     }
 
     pub fn members(&self) -> Vec<Node> {
@@ -164,9 +161,8 @@ impl Rig {
             node => self.lab.place(node)?.namespace.clone(),
         };
         let (program, arguments) = program.split_first().context("no program is named")?;
-        Ok(::processes::run(
-            ::processes::inside(&namespace, program).args(arguments),
-        )?)
+        let mut command = ::processes::inside(&namespace, program);
+        Ok(::processes::run(command.args(arguments))?)
     }
 
     /// The rows of the first group's table of members.
@@ -200,7 +196,7 @@ impl Rig {
         rate: u32,
     ) -> Result<Traffic> {
         let (from, to) = (self.lab.node(from)?, self.lab.node(to)?);
-        Traffic::start(&traffic::Plan {
+        Traffic::start(&Plan {
             from: (from.namespace.clone(), from.addresses.ipv4.into()),
             to: (to.namespace.clone(), group),
             // One for each listener: else it would hear every stream to the group, and count it as its own.
@@ -214,14 +210,10 @@ impl Rig {
     /// The first group as its primary sees it, and the primary's name. While there is none it is waited for.
     pub fn primary(&self) -> Result<(String, GroupStatus)> {
         let status = self.leader()?;
-        let group = status
-            .groups
-            .into_iter()
-            .find(|group| group.name == self.group());
-        Ok((
-            status.name,
-            group.context("the primary does not know the group")?,
-        ))
+        let mut groups = status.groups.into_iter();
+        let group = groups.find(|group| group.name == self.group());
+        let group = group.context("the primary does not know the group")?;
+        Ok((status.name, group))
     }
 
     /// The primary's term: a higher one means that there was an election, as a pause of the machine can cause one.
@@ -251,15 +243,14 @@ impl Rig {
 
     /// Registrations that succeeded, over all running members.
     pub fn registrations(&self) -> Result<u64> {
-        self.members().iter().try_fold(0, |sum, node| {
+        let mut sum = 0;
+        for node in self.lab.members() {
             let status = self.member(&node.name)?;
-            let groups = status["groups"].as_array().cloned().unwrap_or_default();
-            Ok(sum
-                + groups
-                    .iter()
-                    .filter_map(|group| group["registrations"].as_u64())
-                    .sum::<u64>())
-        })
+            let groups = status["groups"].as_array().into_iter().flatten();
+            let counts = groups.filter_map(|group| group["registrations"].as_u64());
+            sum += counts.sum::<u64>();
+        }
+        Ok(sum)
     }
 
     /// Asks again and again until the answer is something.

@@ -26,19 +26,17 @@ impl Charon {
     /// configuration directory, for example `x509/peer.pem`.
     pub fn start(namespace: &str, swanctl: &str, files: &[(&str, &[u8])]) -> Result<Self> {
         let directory = tempfile::tempdir().context("directory for charon")?;
+        let path = directory.path();
         for name in ["x509", "x509ca", "private", "pkcs8", "rsa", "ecdsa"] {
-            fs::create_dir_all(directory.path().join(name))?;
+            fs::create_dir_all(path.join(name))?;
         }
-        fs::write(
-            directory.path().join("strongswan.conf"),
-            strongswan_conf(directory.path()),
-        )?;
-        fs::write(directory.path().join("swanctl.conf"), swanctl)?;
+        fs::write(path.join("strongswan.conf"), strongswan_conf(path))?;
+        fs::write(path.join("swanctl.conf"), swanctl)?;
         for (name, content) in files {
-            fs::write(directory.path().join(name), content)?;
+            fs::write(path.join(name), content)?;
         }
-        let mut command = inside(namespace, directory.path(), "/usr/sbin/charon-systemd");
-        let process = Daemon::start(&mut command, &directory.path().join("output.log"))?;
+        let mut command = inside(namespace, path, "/usr/sbin/charon-systemd");
+        let process = Daemon::start(&mut command, &path.join("output.log"))?;
         let mut charon = Self {
             namespace: namespace.to_owned(),
             directory,
@@ -53,8 +51,7 @@ impl Charon {
     pub fn swanctl(&self, arguments: &[&str]) -> Result<String> {
         let output = inside(&self.namespace, self.directory.path(), "swanctl")
             .args(arguments)
-            .arg("--uri")
-            .arg(self.uri())
+            .args(["--uri", &format!("unix://{}", self.socket().display())])
             .output()
             .context("start swanctl")?;
         let printed = [output.stdout, output.stderr]
@@ -69,10 +66,6 @@ impl Charon {
     /// What charon has logged so far.
     pub fn log(&self) -> String {
         fs::read_to_string(self.directory.path().join("charon.log")).unwrap_or_default()
-    }
-
-    fn uri(&self) -> String {
-        format!("unix://{}", self.socket().display())
     }
 
     fn socket(&self) -> PathBuf {

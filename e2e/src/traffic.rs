@@ -11,6 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
+use nix::sys::socket::{setsockopt, sockopt};
 use socket2::SockRef;
 use testbed::namespace;
 
@@ -67,9 +68,9 @@ impl Report {
 
 /// Traffic that runs until [`Traffic::stop`].
 pub struct Traffic {
-    stop: Arc<AtomicBool>,
     progress: Arc<Progress>,
-    sender: JoinHandle<io::Result<Sent>>,
+    /// Answers how many packets were refused.
+    sender: JoinHandle<io::Result<u64>>,
     receiver: JoinHandle<io::Result<Received>>,
 }
 
@@ -77,14 +78,11 @@ pub struct Traffic {
 struct Progress {
     sent: AtomicU64,
     received: AtomicU64,
+    stop: AtomicBool,
     finished: AtomicBool,
 }
 
-struct Sent {
-    sent: u64,
-    refused: u64,
-}
-
+#[derive(Default)]
 struct Received {
     seen: Vec<u64>,
     repeated: u64,
@@ -113,22 +111,20 @@ impl Traffic {
                 .context("multicast hop limit")?;
         }
         receiving.set_read_timeout(Some(LOOK))?;
-        let stop = Arc::new(AtomicBool::new(false));
         let progress = Arc::new(Progress::default());
         let receiver = {
             let progress = Arc::clone(&progress);
             std::thread::spawn(move || receive(&receiving, &progress))
         };
         let sender = {
-            let (stop, progress, plan) = (Arc::clone(&stop), Arc::clone(&progress), plan.clone());
+            let (progress, plan) = (Arc::clone(&progress), plan.clone());
             std::thread::spawn(move || {
-                let sent = send(&sending, to, &plan, &stop, &progress);
+                let refused = send(&sending, to, &plan, &progress);
                 progress.finished.store(true, Ordering::Release);
-                sent
+                refused
             })
         };
         Ok(Self {
-            stop,
             progress,
             sender,
             receiver,
@@ -154,23 +150,15 @@ impl Traffic {
 
     /// Stops sending, waits for stragglers and counts.
     pub fn stop(self) -> Result<Report> {
-        self.stop.store(true, Ordering::Release);
-        let sent = self
-            .sender
-            .join()
-            .map_err(|_| anyhow!("the sender panicked"))??;
-        let received = self
-            .receiver
-            .join()
-            .map_err(|_| anyhow!("the receiver panicked"))??;
+        self.progress.stop.store(true, Ordering::Release);
+        let refused = self.sender.join();
+        let refused = refused.map_err(|_| anyhow!("the sender panicked"))??;
+        let received = self.receiver.join();
+        let received = received.map_err(|_| anyhow!("the receiver panicked"))??;
         Ok(Report {
-            sent: sent.sent,
-            refused: sent.refused,
-            received: received
-                .seen
-                .iter()
-                .map(|word| u64::from(word.count_ones()))
-                .sum(),
+            sent: self.progress.sent.load(Ordering::Relaxed),
+            refused,
+            received: self.progress.received.load(Ordering::Relaxed),
             repeated: received.repeated,
             longest_gap: received.longest_gap,
         })
@@ -178,25 +166,14 @@ impl Traffic {
 }
 
 /// A socket of a namespace, made by a thread that enters it and ends.
-fn socket_in(namespace: &str, address: SocketAddr) -> Result<UdpSocket> {
-    let namespace = namespace.to_owned();
-    std::thread::spawn(move || -> Result<UdpSocket> {
-        namespace::enter(&namespace)?;
-        let socket =
-            UdpSocket::bind(address).with_context(|| format!("bind {address} in {namespace}"))?;
-        let options = SockRef::from(&socket);
-        // The plain options are capped by the system; as root the forced ones are not.
-        nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::RcvBufForce, &BUFFER)
-            .or_else(|_| {
-                options
-                    .set_recv_buffer_size(BUFFER)
-                    .map_err(|_| nix::errno::Errno::EPERM)
-            })
-            .context("receive buffer")?;
-        Ok(socket)
-    })
-    .join()
-    .map_err(|_| anyhow!("the thread that entered a namespace panicked"))?
+fn socket_in(name: &str, address: SocketAddr) -> Result<UdpSocket> {
+    let socket = namespace::inside(name, || Ok(UdpSocket::bind(address)))?;
+    let socket = socket.with_context(|| format!("bind {address} in {name}"))?;
+    // The plain options are capped by the system; as root the forced ones are not.
+    setsockopt(&socket, sockopt::RcvBufForce, &BUFFER)
+        .or_else(|_| SockRef::from(&socket).set_recv_buffer_size(BUFFER))
+        .context("receive buffer")?;
+    Ok(socket)
 }
 
 fn listen_address(to: SocketAddr) -> SocketAddr {
@@ -222,19 +199,13 @@ fn join(socket: &UdpSocket, group: IpAddr) -> Result<()> {
 }
 
 /// Sends what is due at every tick, so that a late wake-up is made up for, but for what is more than [`MOST_AT_ONCE`].
-fn send(
-    socket: &UdpSocket,
-    to: SocketAddr,
-    plan: &Plan,
-    stop: &AtomicBool,
-    progress: &Progress,
-) -> io::Result<Sent> {
+fn send(socket: &UdpSocket, to: SocketAddr, plan: &Plan, progress: &Progress) -> io::Result<u64> {
     let mut packet = vec![0; plan.size.max(CANARY.len() + 8)];
     packet[..CANARY.len()].copy_from_slice(CANARY);
     let start = Instant::now();
     let (mut next, mut refused) = (0_u64, 0_u64);
     let mut given_up = 0_u128;
-    while !stop.load(Ordering::Acquire) {
+    while !progress.stop.load(Ordering::Acquire) {
         let all = start.elapsed().as_micros() * u128::from(plan.rate) / 1_000_000;
         let behind = all.saturating_sub(given_up + u128::from(next));
         given_up += behind.saturating_sub(MOST_AT_ONCE);
@@ -252,10 +223,13 @@ fn send(
         }
         std::thread::sleep(TICK);
     }
-    Ok(Sent {
-        sent: next,
-        refused,
-    })
+    Ok(refused)
+}
+
+/// Whether a read has reached its time limit.
+pub(crate) fn is_late(error: &io::Error) -> bool {
+    use io::ErrorKind::{TimedOut, WouldBlock};
+    matches!(error.kind(), WouldBlock | TimedOut)
 }
 
 fn is_refusal(error: &io::Error) -> bool {
@@ -271,11 +245,7 @@ fn is_refusal(error: &io::Error) -> bool {
 
 fn receive(socket: &UdpSocket, progress: &Progress) -> io::Result<Received> {
     let mut packet = vec![0; 65_536];
-    let mut received = Received {
-        seen: Vec::new(),
-        repeated: 0,
-        longest_gap: Duration::ZERO,
-    };
+    let mut received = Received::default();
     let mut last: Option<Instant> = None;
     let (mut distinct, mut in_vain) = (0, 0);
     loop {
@@ -296,12 +266,7 @@ fn receive(socket: &UdpSocket, progress: &Progress) -> io::Result<Received> {
                     }
                 }
             }
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
-                ) =>
-            {
+            Err(error) if is_late(&error) => {
                 in_vain += u32::from(progress.finished.load(Ordering::Acquire));
             }
             // An ICMP error of an earlier packet; the next read goes on.

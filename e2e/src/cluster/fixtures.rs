@@ -10,12 +10,16 @@ use e2e_cluster::like::Like;
 use e2e_cluster::network::Node;
 use e2e_cluster::place::Place;
 use e2e_cluster::shape::Shape;
+use processes::tail;
 use serde_json::Value;
 
 use super::{Cluster, TOOLS, ip};
 
 /// What namespaces that tests make have in their label `app.kubernetes.io/managed-by`.
 const TESTS: &str = "getvpn-tests";
+
+/// Last lines of each text that is shown when a test fails.
+const LINES: usize = 25;
 
 /// What companies give a namespace: a pod says what it takes, or gets the usual.
 const QUOTA: &str = "apiVersion: v1
@@ -100,12 +104,8 @@ impl<'a> Namespace<'a> {
     /// Waits until a pod is ready; its address.
     pub fn pod_ready(&self, pod: &str, limit: Duration) -> Result<IpAddr> {
         let timeout = format!("--timeout={}s", limit.as_secs());
-        self.kubectl(&[
-            "wait",
-            "--for=condition=Ready",
-            &timeout,
-            &format!("pod/{pod}"),
-        ])?;
+        let name = format!("pod/{pod}");
+        self.kubectl(&["wait", "--for=condition=Ready", &timeout, &name])?;
         ip(&self.json(&["pod", pod])?)
     }
 
@@ -120,24 +120,19 @@ impl<'a> Namespace<'a> {
     }
 
     pub fn member_state(&self, pod: &str) -> Result<Value> {
-        let text = self.cluster.exec(
-            &self.name,
-            pod,
-            "getvpn",
-            &[
-                "/gm-sidecar",
-                "status",
-                "--socket",
-                "/run/getvpn/state/control.sock",
-                "--output",
-                "json",
-            ],
-        )?;
+        let socket = "/run/getvpn/state/control.sock";
+        let status = [
+            "/gm-sidecar",
+            "status",
+            "--socket",
+            socket,
+            "--output",
+            "json",
+        ];
+        let text = self.cluster.exec(&self.name, pod, "getvpn", &status)?;
         Ok(serde_json::from_str(&text)?)
     }
-}
 
-impl Namespace<'_> {
     /// Writes what a reader of a failed test asks first.
     fn explain(&self) {
         self.show(&["get", "pods,getvpngroups,groupmembers", "-o", "wide"]);
@@ -148,21 +143,15 @@ impl Namespace<'_> {
         }
         let logs = ["-n", super::SYSTEM, "logs", "deploy/getvpn-operator"];
         if let Ok(text) = self.cluster.kubectl(&logs) {
-            eprintln!("--- the operator\n{}", end_of(&text));
+            eprintln!("--- the operator\n{}", tail(&text, LINES));
         }
     }
 
     fn show(&self, arguments: &[&str]) {
         if let Ok(text) = self.kubectl(arguments) {
-            eprintln!("--- {}\n{}", arguments.join(" "), end_of(&text));
+            eprintln!("--- {}\n{}", arguments.join(" "), tail(&text, LINES));
         }
     }
-}
-
-fn end_of(text: &str) -> String {
-    let lines: Vec<&str> = text.lines().collect();
-    let from = lines.len().saturating_sub(25);
-    lines.get(from..).unwrap_or_default().join("\n")
 }
 
 impl Drop for Namespace<'_> {
@@ -179,15 +168,9 @@ impl Drop for Namespace<'_> {
 
 /// Waits until nothing of earlier tests is left: for tests that end what removes it.
 pub fn earlier_tests_are_gone(cluster: &Cluster) -> Result<()> {
-    cluster
-        .kubectl(&[
-            "delete",
-            "namespace",
-            "--selector",
-            &format!("app.kubernetes.io/managed-by={TESTS}"),
-            "--timeout=300s",
-        ])
-        .map(drop)
+    let ours = format!("app.kubernetes.io/managed-by={TESTS}");
+    let delete = ["delete", "namespace", "--selector", &ours, "--timeout=300s"];
+    cluster.kubectl(&delete).map(drop)
 }
 
 /// A group with so many key servers, its one SecurityAssociation over the pod networks, and a GroupMember for pods with

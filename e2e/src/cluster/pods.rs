@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use e2e_cluster::record::Process;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use processes::ProcessRecord;
 use serde_json::Value;
 
 use super::Cluster;
@@ -24,14 +24,10 @@ pub fn ip(pod: &Value) -> Result<IpAddr> {
 pub fn pod_process(pod: &Value, program: Option<&str>) -> Result<i32> {
     let uid = pod["metadata"]["uid"].as_str().context("no uid")?;
     let mark = format!("pod{uid}");
-    let mut found: Vec<Process> = Vec::new();
+    let mut found: Vec<ProcessRecord> = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;
-        let Some(id) = entry
-            .file_name()
-            .to_str()
-            .and_then(|name| name.parse::<i32>().ok())
-        else {
+        let Ok(id) = entry.file_name().to_string_lossy().parse() else {
             continue;
         };
         let belongs = fs::read_to_string(entry.path().join("cgroup"))
@@ -41,18 +37,14 @@ pub fn pod_process(pod: &Value, program: Option<&str>) -> Result<i32> {
         });
         if belongs && fits {
             // One that has ended meanwhile is not the one.
-            found.extend(Process::of("a pod's", None, id));
+            found.extend(ProcessRecord::of(id));
         }
     }
     let oldest = found.iter().min_by_key(|process| process.start_time);
     oldest.map(|process| process.pid).with_context(|| {
-        format!(
-            "no process of pod {} was found{}",
-            pod["metadata"]["name"],
-            program
-                .map(|program| format!(" that runs {program}"))
-                .unwrap_or_default()
-        )
+        let runs = program.map(|program| format!(" that runs {program}"));
+        let (name, runs) = (&pod["metadata"]["name"], runs.unwrap_or_default());
+        format!("no process of pod {name} was found{runs}")
     })
 }
 
@@ -74,14 +66,9 @@ impl PodNetwork {
         // What a test that was killed has left.
         forget(&path);
         File::create(&path).with_context(|| format!("cannot make {}", path.display()))?;
-        mount(
-            Some(format!("/proc/{process}/ns/net").as_str()),
-            &path,
-            None::<&str>,
-            MsFlags::MS_BIND,
-            None::<&str>,
-        )
-        .with_context(|| format!("cannot name the network of {pod}"))?;
+        let (network, nothing) = (format!("/proc/{process}/ns/net"), None::<&str>);
+        mount(Some(&*network), &path, nothing, MsFlags::MS_BIND, nothing)
+            .with_context(|| format!("cannot name the network of {pod}"))?;
         Ok(Self { name, path })
     }
 }

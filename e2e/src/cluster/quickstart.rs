@@ -1,6 +1,6 @@
 //! The quickstart as users apply it, watched: `cargo xtask cluster quickstart` and a test run it.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -18,8 +18,7 @@ const ANSWERS: usize = 10;
 /// A quickstart that runs.
 pub struct Quickstart<'a> {
     cluster: &'a Cluster,
-    overlay: PathBuf,
-    _directory: tempfile::TempDir,
+    overlay: tempfile::TempDir,
 }
 
 #[derive(Debug)]
@@ -51,8 +50,7 @@ impl<'a> Quickstart<'a> {
         std::fs::write(directory.path().join("kustomization.yaml"), text)?;
         Ok(Self {
             cluster,
-            overlay: directory.path().to_owned(),
-            _directory: directory,
+            overlay: directory,
         })
     }
 
@@ -63,7 +61,7 @@ impl<'a> Quickstart<'a> {
         let watch = ClusterWatch::start(cluster, &*NODES)?;
         let applied = Instant::now();
         progress.begin("apply the group and two applications");
-        let overlay = self.overlay.display().to_string();
+        let overlay = self.overlay.path().display().to_string();
         cluster.kubectl(&["apply", "-k", &overlay])?;
         progress.done("");
 
@@ -105,24 +103,18 @@ impl<'a> Quickstart<'a> {
 
     /// Waits until the group's status counts every key server and member.
     fn summaries(&self) -> Result<()> {
-        Cluster::wait_for(
-            "3/3 key servers and members",
-            Duration::from_secs(240),
-            || {
-                let group = self
-                    .cluster
-                    .json(&["-n", NAMESPACE, "getvpngroup", "quickstart"])?;
-                let status = &group["status"];
-                let whole = status["keyServers"]["summary"] == "3/3"
-                    && status["members"]["summary"] == "3/3";
-                Ok(whole.then_some(()))
-            },
-        )
+        let limit = Duration::from_secs(240);
+        Cluster::wait_for("3/3 key servers and members", limit, || {
+            let group = ["-n", NAMESPACE, "getvpngroup", "quickstart"];
+            let status = &self.cluster.json(&group)?["status"];
+            let is_whole = |part: &str| status[part]["summary"] == "3/3";
+            Ok((is_whole("keyServers") && is_whole("members")).then_some(()))
+        })
     }
 
     /// Deletes what was applied, and waits until it is gone.
     pub fn delete(&self) -> Result<()> {
-        let overlay = self.overlay.display().to_string();
+        let overlay = self.overlay.path().display().to_string();
         self.cluster
             .kubectl(&["delete", "-k", &overlay, "--timeout=400s"])
             .map(drop)

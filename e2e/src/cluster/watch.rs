@@ -1,12 +1,11 @@
 //! A capture on every bridge and wire of the nodes, judged while it runs.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, ensure};
 use testbed::capture::LiveCapture;
 
 use super::Cluster;
@@ -29,138 +28,95 @@ pub struct Seen {
     pub examples: BTreeSet<String>,
 }
 
-struct Shared {
-    members: Mutex<BTreeSet<IpAddr>>,
-    /// A port that nobody may use unencrypted; 0 for none.
-    port: AtomicU16,
-    seen: Mutex<Seen>,
-    first_esp: Mutex<Option<Instant>>,
-    packets: AtomicU64,
+#[derive(Default)]
+struct Judge {
+    members: BTreeSet<IpAddr>,
+    /// A port that nobody may use unencrypted.
+    port: Option<u16>,
+    seen: Seen,
+    first_esp: Option<Instant>,
 }
 
 /// A capture under way.
 pub struct ClusterWatch {
     captures: Vec<LiveCapture<()>>,
-    shared: Arc<Shared>,
+    judge: Arc<Mutex<Judge>>,
 }
 
 impl ClusterWatch {
     /// Starts on all nodes. Addresses of members can be added later.
     pub fn start(cluster: &Cluster, nodes: &[&str]) -> Result<Self> {
-        let shared = Arc::new(Shared {
-            members: Mutex::default(),
-            port: AtomicU16::new(0),
-            seen: Mutex::default(),
-            first_esp: Mutex::default(),
-            packets: AtomicU64::new(0),
-        });
+        let judge = Arc::default();
         let mut captures = Vec::new();
         for node in nodes {
-            let shared = Arc::clone(&shared);
+            let judge = Arc::clone(&judge);
             let namespace = e2e_cluster::names::of(&cluster.place, node);
-            captures.push(
-                LiveCapture::start(&namespace, (), move |(), frame| {
-                    shared.judge(frame.bytes);
-                    Ok(())
-                })
-                .map_err(|error| anyhow!("{error}"))?,
-            );
+            captures.push(LiveCapture::start(&namespace, (), move |(), frame| {
+                // Searched before the lock is taken, for which the other captures wait.
+                let canary = frame.bytes.windows(CANARY.len()).any(|part| part == CANARY);
+                lock(&judge).count(canary, Packet::parse(frame.bytes));
+                Ok(())
+            })?);
         }
-        Ok(Self { captures, shared })
+        Ok(Self { captures, judge })
     }
 
     /// Between these addresses, and those named before, everything has to be encrypted from now on.
     pub fn protect(&self, addresses: impl IntoIterator<Item = IpAddr>) {
-        self.shared
-            .members
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .extend(addresses);
+        lock(&self.judge).members.extend(addresses);
     }
 
     /// What goes to this port has to be encrypted from now on, whoever sends it: also pods whose addresses are not known yet.
     pub fn protect_port(&self, port: u16) {
-        self.shared.port.store(port, Ordering::Relaxed);
+        lock(&self.judge).port = Some(port);
     }
 
     /// When the first ESP packet was seen.
     pub fn first_esp(&self) -> Option<Instant> {
-        *self
-            .shared
-            .first_esp
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.judge).first_esp
     }
 
     /// What was seen until now.
     pub fn so_far(&self) -> Seen {
-        self.shared
-            .seen
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        lock(&self.judge).seen.clone()
     }
 
     /// Ends the capture.
     pub fn finish(self) -> Result<Seen> {
         for capture in self.captures {
-            let ((), dropped) = capture.finish().map_err(|error| anyhow!("{error}"))?;
-            if dropped > 0 {
-                return Err(anyhow!("the capture had no room for {dropped} packets"));
-            }
+            let ((), dropped) = capture.finish()?;
+            ensure!(
+                dropped == 0,
+                "the capture had no room for {dropped} packets"
+            );
         }
-        Ok(self
-            .shared
-            .seen
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone())
+        Ok(lock(&self.judge).seen.clone())
     }
 }
 
-impl Shared {
-    fn judge(&self, frame: &[u8]) {
-        self.packets.fetch_add(1, Ordering::Relaxed);
-        let canary = frame.windows(CANARY.len()).any(|window| window == CANARY);
-        if canary {
-            self.seen
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .canary += 1;
-        }
-        let Some(packet) = Packet::parse(frame) else {
-            return;
-        };
-        let esp = packet.protocol == 50
-            || packet.protocol == 17
-                && packet
-                    .ports
-                    .is_some_and(|(from, to)| from == ENCAPSULATED || to == ENCAPSULATED);
+fn lock(judge: &Mutex<Judge>) -> MutexGuard<'_, Judge> {
+    judge.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Judge {
+    fn count(&mut self, canary: bool, packet: Option<Packet>) {
+        self.seen.canary += u64::from(canary);
+        let Some(packet) = packet else { return };
+        let esp = packet.protocol == 50 || packet.has_udp_port(ENCAPSULATED);
         if esp {
-            self.first_esp
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .get_or_insert_with(Instant::now);
+            self.first_esp.get_or_insert_with(Instant::now);
         }
-        let among = {
-            let members = self.members.lock().unwrap_or_else(PoisonError::into_inner);
-            members.contains(&packet.source) && members.contains(&packet.destination)
-        };
-        let port = self.port.load(Ordering::Relaxed);
-        if !among && packet.ports.is_none_or(|(_, to)| port == 0 || to != port) {
+        let among =
+            self.members.contains(&packet.source) && self.members.contains(&packet.destination);
+        if !among && packet.ports.is_none_or(|(_, to)| self.port != Some(to)) {
             return;
         }
-        let ike = packet.protocol == 17
-            && packet
-                .ports
-                .is_some_and(|(from, to)| from == IKE || to == IKE);
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
         if esp {
-            seen.esp += 1;
-        } else if !ike {
-            seen.clear += 1;
-            if seen.examples.len() < 20 {
-                seen.examples.insert(format!("{packet:?}"));
+            self.seen.esp += 1;
+        } else if !packet.has_udp_port(IKE) {
+            self.seen.clear += 1;
+            if self.seen.examples.len() < 20 {
+                self.seen.examples.insert(format!("{packet:?}"));
             }
         }
     }
@@ -175,16 +131,15 @@ struct Packet {
 }
 
 impl Packet {
+    fn has_udp_port(&self, port: u16) -> bool {
+        let ports = self.ports.filter(|_| self.protocol == 17);
+        ports.is_some_and(|(from, to)| from == port || to == port)
+    }
+
     /// An IPv4 packet in an Ethernet frame.
     fn parse(frame: &[u8]) -> Option<Self> {
-        let word = |at: usize| {
-            let octets: [u8; 2] = frame.get(at..at.checked_add(2)?)?.try_into().ok()?;
-            Some(u16::from_be_bytes(octets))
-        };
-        let address = |at: usize| {
-            let octets: [u8; 4] = frame.get(at..at.checked_add(4)?)?.try_into().ok()?;
-            Some(IpAddr::V4(Ipv4Addr::from(octets)))
-        };
+        let word = |at: usize| Some(u16::from_be_bytes(*frame.get(at..)?.first_chunk()?));
+        let address = |at: usize| Some(IpAddr::from(*frame.get(at..)?.first_chunk::<4>()?));
         if word(12)? != 0x0800 {
             return None;
         }

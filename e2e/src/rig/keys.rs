@@ -70,13 +70,8 @@ impl Rig {
     /// The SPI a member sends with now.
     pub fn active_spi(&self, name: &str) -> Result<Option<String>> {
         let status = self.member(name)?;
-        let keys = status["groups"][0]["trafficKeys"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default();
-        Ok(keys
-            .iter()
-            .find(|key| key["phase"] == "active")
-            .and_then(|key| key["spi"].as_str().map(str::to_owned)))
+        let keys = status["groups"][0]["trafficKeys"].as_array();
+        let active = keys.and_then(|keys| keys.iter().find(|key| key["phase"] == "active"));
+        Ok(active.and_then(|key| key["spi"].as_str().map(str::to_owned)))
     }
 }
