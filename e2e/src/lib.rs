@@ -6,6 +6,7 @@
 pub mod bench;
 pub mod cluster;
 pub mod load;
+pub mod program;
 pub mod rig;
 pub mod sim;
 pub mod strongswan;

@@ -37,26 +37,11 @@ async fn main() -> ExitCode {
         // It looks between its steps for the end that the user wants, and takes down what it made.
         tokio::task::spawn_blocking(move || run(&file, &shutdown)).await?
     };
-    match outcome.await {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => {
-            eprintln!("error: the demo lost packets or saw something unencrypted: see the table");
-            ExitCode::from(3)
-        }
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
-        }
+    let outcome = outcome.await;
+    if matches!(outcome, Ok(false)) {
+        eprintln!("error: the demo lost packets or saw something unencrypted: see the table");
     }
-}
-
-/// One line of the closing table.
-struct Row {
-    what: &'static str,
-    sent: u64,
-    lost: u64,
-    longest_gap: Duration,
-    note: String,
+    e2e::program::exit_code(outcome)
 }
 
 fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
@@ -79,7 +64,6 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
     progress.done(&format!("{answered} of {pairs}"));
     go_on()?;
 
-    let mut rows = Vec::new();
     let registrations = rig.registrations()?;
 
     progress.begin(&format!("{REKEYS} rekeys under {RATE} packets/s"));
@@ -88,15 +72,8 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
         rig.rekey_and_wait(&RekeyRequest::default())?;
         go_on()?;
     }
-    let report = traffic.stop()?;
+    let rekeys = traffic.stop()?;
     progress.done("");
-    rows.push(Row {
-        what: "rekey under traffic",
-        sent: report.sent,
-        lost: report.lost(),
-        longest_gap: report.longest_gap,
-        note: format!("{REKEYS} times to a new key"),
-    });
 
     progress.begin("kill the primary under traffic");
     let (primary, _) = rig.primary()?;
@@ -113,18 +90,12 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
         .context("a rekey by the new primary")?;
     go_on()?;
     rig.heal(&primary)?;
-    let report = traffic.stop()?;
+    let loss = traffic.stop()?;
     progress.done(&format!("{primary} killed, {successor} took over"));
-    rows.push(Row {
-        what: "loss of the primary",
-        sent: report.sent,
-        lost: report.lost(),
-        longest_gap: report.longest_gap,
-        note: format!(
-            "{successor} took over after {:.1} s and rekeyed; {primary} is back",
-            takeover.as_secs_f64()
-        ),
-    });
+    let seconds = takeover.as_secs_f64();
+    let rekeyed = format!("{REKEYS} times to a new key");
+    let taken_over =
+        format!("{successor} took over after {seconds:.1} s and rekeyed; {primary} is back");
 
     let again = rig.registrations()? - registrations;
     let audit = watch.finish()?;
@@ -132,15 +103,12 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
         "\n{:<22}{:>10}{:>8}{:>14}  note",
         "step", "sent", "lost", "longest gap"
     );
-    for row in &rows {
-        println!(
-            "{:<22}{:>10}{:>8}{:>11} ms  {}",
-            row.what,
-            row.sent,
-            row.lost,
-            row.longest_gap.as_millis(),
-            row.note
-        );
+    for (what, report, note) in [
+        ("rekey under traffic", rekeys, rekeyed),
+        ("loss of the primary", loss, taken_over),
+    ] {
+        let (sent, lost, gap) = (report.sent, report.lost(), report.longest_gap.as_millis());
+        println!("{what:<22}{sent:>10}{lost:>8}{gap:>11} ms  {note}");
     }
     println!(
         "\nwire: {} packets of ESP, {} unencrypted packets of protected flows, {} IVs used twice, {} not captured",
@@ -155,5 +123,5 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
     drop(rig);
     progress.done("");
     println!("total: {:.0} s", progress.elapsed().as_secs_f64());
-    Ok(rows.iter().all(|row| row.lost == 0) && audit.is_clean() && answered == pairs && again == 0)
+    Ok(rekeys.lost() + loss.lost() == 0 && audit.is_clean() && answered == pairs && again == 0)
 }

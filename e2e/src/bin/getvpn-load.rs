@@ -18,6 +18,7 @@ use e2e::load::credentials::{self, Method};
 use e2e::load::registrations::Foreign;
 use e2e::load::servers::Terms;
 use e2e::load::{growth, registrations, rekey};
+use e2e::program;
 use gikev2::exchange::proposal::KeyExchangeChoice;
 use runtime::shutdown::Shutdown;
 
@@ -89,8 +90,8 @@ struct Load {
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=8))]
     start: u8,
     /// How members prove who they are
-    #[arg(long, value_enum, default_value_t = Authentication::Psk)]
-    authentication: Authentication,
+    #[arg(long, value_enum, default_value_t = Method::PreSharedKey)]
+    authentication: Method,
     /// Key exchange that members offer
     #[arg(long, value_enum, default_value_t = KeyExchange::Hybrid)]
     key_exchange: KeyExchange,
@@ -124,14 +125,6 @@ struct ForeignArguments {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum Authentication {
-    /// A pre-shared key for each member
-    Psk,
-    /// A certificate for each member: ECDSA on P-256
-    Certificate,
-}
-
-#[derive(Clone, Copy, ValueEnum)]
 enum KeyExchange {
     /// X25519 with ML-KEM-768
     Hybrid,
@@ -141,13 +134,7 @@ enum KeyExchange {
 
 impl Programs {
     fn directory(&self) -> Result<PathBuf> {
-        match &self.programs {
-            Some(programs) => Ok(programs.clone()),
-            None => {
-                let own = std::env::current_exe().context("this program's own path")?;
-                Ok(own.parent().context("no directory")?.to_owned())
-            }
-        }
+        program::directory(self.programs.as_deref())
     }
 }
 
@@ -156,10 +143,7 @@ impl Load {
         Ok(registrations::Plan {
             members: usize::try_from(self.members)?,
             servers: usize::from(self.start),
-            authentication: match self.authentication {
-                Authentication::Psk => Method::PreSharedKey,
-                Authentication::Certificate => Method::Certificate,
-            },
+            authentication: self.authentication,
             key_exchange: match self.key_exchange {
                 KeyExchange::Hybrid => KeyExchangeChoice::X25519MlKem768,
                 KeyExchange::X25519 => KeyExchangeChoice::X25519,
@@ -198,14 +182,7 @@ impl ForeignArguments {
 #[tokio::main]
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    match interruptible(&arguments.command).await {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(3),
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::exit_code(interruptible(&arguments.command).await)
 }
 
 /// Ends the key servers on a signal too.

@@ -8,17 +8,11 @@ use e2e::cluster::quickstart::{NAMESPACE, Quickstart};
 use testbed::progress::Progress;
 
 fn main() -> ExitCode {
-    match run() {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => {
-            eprintln!("error: packets between members were seen unencrypted");
-            ExitCode::from(3)
-        }
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
-        }
+    let outcome = run();
+    if matches!(outcome, Ok(false)) {
+        eprintln!("error: packets between members were seen unencrypted");
     }
+    e2e::program::exit_code(outcome)
 }
 
 fn run() -> Result<bool> {

@@ -14,11 +14,12 @@ use rcgen::{
 };
 
 /// How members prove who they are.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Method {
-    /// A pre-shared key of 32 octets for each member.
+    /// A pre-shared key for each member
+    #[value(name = "psk")]
     PreSharedKey,
-    /// A certificate for each member: ECDSA on P-256, issued by one authority.
+    /// A certificate for each member: ECDSA on P-256
     Certificate,
 }
 
@@ -34,7 +35,6 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// A new authority.
     pub fn new() -> Result<Self> {
         let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
         let mut parameters = CertificateParams::new(Vec::new())?;
@@ -110,19 +110,15 @@ pub fn certificates(authority: &Authority, count: usize) -> Result<Vec<Credentia
     let anchors = Arc::new(TrustAnchors::new([anchor])?);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let share = count.div_ceil(threads).max(1);
-    let indexes: Vec<usize> = (0..count).collect();
+    let make = |first: usize| -> Result<Vec<Credentials>> {
+        let names = (first..count.min(first + share)).map(member_name);
+        names
+            .map(|name| authority.credentials(&name, &anchors))
+            .collect()
+    };
     std::thread::scope(|scope| {
-        let running: Vec<_> = indexes
-            .chunks(share)
-            .map(|part| {
-                let anchors = &anchors;
-                scope.spawn(move || -> Result<Vec<Credentials>> {
-                    part.iter()
-                        .map(|index| authority.credentials(&member_name(*index), anchors))
-                        .collect()
-                })
-            })
-            .collect();
+        let start = |first| scope.spawn(move || make(first));
+        let running: Vec<_> = (0..count).step_by(share).map(start).collect();
         let mut made = Vec::with_capacity(count);
         for thread in running {
             let part = thread

@@ -17,7 +17,6 @@ impl Times {
         Self { sorted: times }
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.sorted.len()
     }
@@ -55,7 +54,6 @@ impl Failures {
         *self.by_reason.entry(reason).or_default() += 1;
     }
 
-    /// How many there are.
     pub fn total(&self) -> usize {
         self.by_reason.values().sum()
     }

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::proposal::KeyExchangeChoice;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use super::credentials::member_name;
@@ -70,7 +70,6 @@ pub struct Fleet {
     permits: Arc<Semaphore>,
     parallel: usize,
     count: usize,
-    _over: watch::Sender<bool>,
 }
 
 impl Fleet {
@@ -81,12 +80,10 @@ impl Fleet {
         ensure!(!orders.servers.is_empty(), "no key server");
         allow_files(count)?;
         let (reports, received) = mpsc::unbounded_channel();
-        let (over, ended) = watch::channel(false);
         let shared = Shared {
             permits: Arc::new(Semaphore::new(0)),
             reports,
             counters: Arc::new(Counters::default()),
-            over: ended,
         };
         let mut members = JoinSet::new();
         for (index, credentials) in orders.credentials.into_iter().enumerate() {
@@ -107,11 +104,9 @@ impl Fleet {
             permits: shared.permits,
             parallel: orders.parallel.max(1),
             count,
-            _over: over,
         })
     }
 
-    /// How many members there are.
     pub fn count(&self) -> usize {
         self.count
     }
@@ -132,10 +127,8 @@ impl Fleet {
                 }) => {
                     times.push(took);
                     key_sets.insert(keys);
-                    told.shared_sender_ids += own
-                        .into_iter()
-                        .filter(|sender_id| !sender_ids.insert(*sender_id))
-                        .count();
+                    let shared = own.into_iter().filter(|id| !sender_ids.insert(*id));
+                    told.shared_sender_ids += shared.count();
                 }
                 Some(Report::Failed(reason)) => told.failures.add(reason),
                 Some(Report::Rekeyed { .. } | Report::RefusedRekey(_)) => {}
@@ -163,7 +156,7 @@ impl Fleet {
         let (mut times, mut key_sets) = (Vec::with_capacity(wanted), BTreeSet::new());
         while times.len() + told.refused.total() < wanted {
             match self.next(began + limit).await {
-                Some(Report::Rekeyed { at, keys, .. }) => {
+                Some(Report::Rekeyed { at, keys }) => {
                     times.push(at.saturating_duration_since(began));
                     key_sets.insert(keys);
                 }

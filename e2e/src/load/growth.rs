@@ -192,6 +192,20 @@ spec:
     text
 }
 
+/// GroupMembers of a group, each for pods of its own.
+fn members(group: &str, count: usize) -> String {
+    let member = |number| {
+        format!(
+            "apiVersion: getvpn.dev/v1alpha1
+kind: GroupMember
+metadata: {{ name: m-{number} }}
+spec: {{ groupRef: {{ name: {group} }}, podSelector: {{ matchLabels: {{ app: a-{number} }} }} }}
+---\n"
+        )
+    };
+    (0..count).map(member).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,12 +15,13 @@ use gikev2::exchange::proposal::{IkeProposal, KeyExchangeChoice};
 use gikev2::initiator::{
     Config, Event, Initiator, Purpose, Refusal, Registration, RegistrationParameters,
 };
+use gikev2::rekey::RekeyError;
 use gikev2::rekey::receiver::{Received, Receiver};
 use gikev2::wire::{IdType, Identification, Spi};
 use gikev2::{Entropy, Secret};
 use socket2::SockRef;
 use tokio::net::UdpSocket;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc};
 
 /// Longest datagram.
 const LONGEST: usize = 65_535;
@@ -58,7 +59,6 @@ pub enum Report {
     Rekeyed {
         /// When the acknowledgement was sent.
         at: Instant,
-        message_id: u32,
         /// Fingerprint of all traffic keys in it.
         keys: [u8; 32],
     },
@@ -81,8 +81,6 @@ pub struct Shared {
     pub permits: Arc<Semaphore>,
     pub reports: mpsc::UnboundedSender<Report>,
     pub counters: Arc<Counters>,
-    /// Becomes true when members are to end.
-    pub over: watch::Receiver<bool>,
 }
 
 /// Where and how one member registers.
@@ -149,32 +147,22 @@ impl Member {
         })
     }
 
-    /// Registers when it is its turn, and stays a member until the run is over.
+    /// Registers when it is its turn, and stays a member until its task is aborted.
     pub async fn live(mut self) {
-        let mut over = self.shared.over.clone();
-        let mut turn = match Arc::clone(&self.shared.permits).acquire_owned().await {
-            Ok(turn) => Some(turn),
-            Err(_) => return,
-        };
+        let mut turn = Arc::clone(&self.shared.permits).acquire_owned().await.ok();
         let Some(config) = self.config.take() else {
             return;
         };
         self.began = runtime::clock::now();
-        let (local, server) = (self.local, self.server);
-        self.initiator = Some(Initiator::new(
-            config,
-            local,
-            server,
-            self.began,
-            &mut Kernel,
-        ));
+        let initiator = Initiator::new(config, self.local, self.server, self.began, &mut Kernel);
+        self.initiator = Some(initiator);
         loop {
             self.flush(false);
-            if self.receiver.is_some() || self.over {
-                turn = None;
-            }
-            if self.over && turn.is_none() {
+            if self.over {
                 return;
+            }
+            if self.receiver.is_some() {
+                drop(turn.take());
             }
             let due = self.due();
             tokio::select! {
@@ -184,7 +172,6 @@ impl Member {
                     }
                 }
                 () = until(due) => self.timeout(),
-                _ = over.wait_for(|over| *over) => return,
             }
         }
     }
@@ -242,17 +229,12 @@ impl Member {
         self.events(now);
     }
 
-    fn rekeyed(
-        &mut self,
-        remote: SocketAddr,
-        received: Result<Received, gikev2::rekey::RekeyError>,
-    ) {
+    fn rekeyed(&mut self, remote: SocketAddr, received: Result<Received, RekeyError>) {
         match received {
             Ok(Received::Accepted(mut accepted)) => {
                 self.acknowledge(remote, accepted.acknowledgement.take());
                 self.report(Report::Rekeyed {
                     at: runtime::clock::now(),
-                    message_id: accepted.message_id,
                     keys: fingerprint(&accepted.data),
                 });
             }
@@ -298,21 +280,19 @@ impl Member {
 
     fn install(&mut self, now: Instant, mut registration: Registration) {
         let took = now.saturating_duration_since(self.began);
-        let fault = if registration.data.is_empty() {
-            Some("registered without traffic keys")
-        } else if registration.sender_ids.len() != 1 {
-            Some("registered without its Sender-ID")
-        } else if registration.registration_id.is_none() || registration.auth_key.is_none() {
-            Some("registered without what rekeys need")
-        } else {
-            None
-        };
-        if let Some(fault) = fault {
-            return self.give_up(fault.to_owned());
+        let mut lacks = |what: &str| self.give_up(format!("registered without {what}"));
+        if registration.data.is_empty() {
+            return lacks("traffic keys");
+        }
+        if registration.sender_ids.len() != 1 {
+            return lacks("its Sender-ID");
+        }
+        if registration.registration_id.is_none() || registration.auth_key.is_none() {
+            return lacks("what rekeys need");
         }
         match Receiver::from_registration(now, &mut registration) {
             Ok(Some(receiver)) => self.receiver = Some(receiver),
-            Ok(None) => return self.give_up("registered without a Rekey SA".to_owned()),
+            Ok(None) => return lacks("a Rekey SA"),
             Err(error) => return self.give_up(error.to_string()),
         }
         self.report(Report::Registered {

@@ -14,7 +14,7 @@ const MARK: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 254);
 #[derive(Default)]
 pub(super) struct Ports {
     marks: Vec<TcpListener>,
-    next: Option<u16>,
+    next: u16,
 }
 
 impl Ports {
@@ -22,11 +22,11 @@ impl Ports {
     pub(super) fn take(&mut self) -> Result<u16> {
         let length = u32::from(RANGE.end - RANGE.start);
         let start = u16::try_from(std::process::id().wrapping_mul(97) % length)?;
-        for step in self.next.unwrap_or_default()..u16::try_from(length)? {
+        for step in self.next..u16::try_from(length)? {
             let port = RANGE.start + (start + step) % (RANGE.end - RANGE.start);
             if let Ok(mark) = TcpListener::bind((MARK, port)) {
                 self.marks.push(mark);
-                self.next = Some(step + 1);
+                self.next = step + 1;
                 return Ok(port);
             }
         }

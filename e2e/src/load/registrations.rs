@@ -34,13 +34,11 @@ pub struct Plan {
     pub parallel: usize,
     /// How long all registrations may take.
     pub limit: Duration,
-    /// Where the programs are.
     pub programs: PathBuf,
     /// Whether to wait for the end of the IKE SAs, to see what a member costs afterwards.
     pub idle: bool,
 }
 
-/// What came of it.
 #[derive(Debug, Clone)]
 pub struct Report {
     pub members: usize,
@@ -79,23 +77,18 @@ pub struct Foreign {
 /// Starts key servers, lets members register, and ends everything.
 /// Fails when the key servers do not serve or the members cannot be made. Members that fail are part of the report.
 pub async fn run(plan: &Plan) -> Result<Report> {
-    run_with(plan, Terms::default()).await
+    let (servers, fleet, mut report) = register(plan, Terms::default()).await?;
+    fleet.end().await;
+    report.trouble = servers.trouble();
+    Ok(report)
 }
 
-/// The same with other terms.
-pub async fn run_with(plan: &Plan, terms: Terms) -> Result<Report> {
+/// Starts key servers and lets members register. Both go on running, so the report has no `trouble` yet.
+pub(super) async fn register(plan: &Plan, terms: Terms) -> Result<(Servers, Fleet, Report)> {
     let (servers, mut fleet) = begin(plan, terms).await?;
-    let (registrations, cost) = measure(&mut fleet, &servers.ids(), plan.limit, plan.idle).await?;
-    let listed = listed(&servers, registrations.times.len()).await?;
-    fleet.end().await;
-    Ok(Report {
-        members: plan.members,
-        servers: plan.servers,
-        registrations,
-        listed,
-        cost: Some(cost),
-        trouble: servers.trouble(),
-    })
+    let mut report = measure(plan, &mut fleet, plan.servers, &servers.ids()).await?;
+    report.listed = listed(&servers, report.listed).await?;
+    Ok((servers, fleet, report))
 }
 
 /// Lets members register with key servers that run already.
@@ -109,21 +102,13 @@ pub async fn run_at(plan: &Plan, foreign: Foreign) -> Result<Report> {
         parallel: plan.parallel,
     })
     .await?;
-    let (registrations, cost) = measure(&mut fleet, &foreign.ids, plan.limit, plan.idle).await?;
-    let members = fleet.count();
+    let report = measure(plan, &mut fleet, servers, &foreign.ids).await?;
     fleet.end().await;
-    Ok(Report {
-        members,
-        servers,
-        listed: registrations.times.len(),
-        registrations,
-        cost: (!foreign.ids.is_empty()).then_some(cost),
-        trouble: Vec::new(),
-    })
+    Ok(report)
 }
 
 /// Members in the list of the primary. Others may answer a member a moment before the primary has applied its registration.
-pub(super) async fn listed(servers: &Servers, registered: usize) -> Result<usize> {
+async fn listed(servers: &Servers, registered: usize) -> Result<usize> {
     let deadline = runtime::clock::now() + LISTING;
     loop {
         let status = servers.primary().await?.group(GROUP).await?;
@@ -136,7 +121,7 @@ pub(super) async fn listed(servers: &Servers, registered: usize) -> Result<usize
 }
 
 /// Key servers that serve, and members that have not registered yet. Keys and certificates are made before.
-pub(super) async fn begin(plan: &Plan, terms: Terms) -> Result<(Servers, Fleet)> {
+async fn begin(plan: &Plan, terms: Terms) -> Result<(Servers, Fleet)> {
     let (servers, credentials) = match plan.authentication {
         Method::PreSharedKey => {
             let keys = credentials::pre_shared_keys(plan.members);
@@ -164,16 +149,11 @@ pub(super) async fn begin(plan: &Plan, terms: Terms) -> Result<(Servers, Fleet)>
 }
 
 /// Lets the members register while the key servers' processes are watched.
-pub(super) async fn measure(
-    fleet: &mut Fleet,
-    ids: &[u32],
-    limit: Duration,
-    idle: bool,
-) -> Result<(Registrations, Cost)> {
+async fn measure(plan: &Plan, fleet: &mut Fleet, servers: usize, ids: &[u32]) -> Result<Report> {
     let before = Usage::of(ids)?;
-    let registrations = fleet.register(limit).await;
+    let registrations = fleet.register(plan.limit).await;
     let after = Usage::of(ids)?;
-    let idle = if idle {
+    let idle = if plan.idle {
         tokio::time::sleep(IDLE).await;
         Some(Usage::of(ids)?.resident)
     } else {
@@ -185,7 +165,14 @@ pub(super) async fn measure(
         after: after.resident,
         idle,
     };
-    Ok((registrations, cost))
+    Ok(Report {
+        members: fleet.count(),
+        servers,
+        listed: registrations.times.len(),
+        registrations,
+        cost: (!ids.is_empty()).then_some(cost),
+        trouble: Vec::new(),
+    })
 }
 
 impl Report {

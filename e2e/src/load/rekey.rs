@@ -8,7 +8,7 @@ use crds::admin::client::Client;
 use crds::admin::request::RekeyRequest;
 
 use super::GROUP;
-use super::figures::{Times, milliseconds};
+use super::figures::milliseconds;
 use super::fleet::{Fleet, Rekeyed};
 use super::process::Usage;
 use super::registrations::{self, Report as RegistrationReport};
@@ -44,7 +44,6 @@ pub struct Delivered {
     pub resident: u64,
 }
 
-/// What came of it.
 #[derive(Debug, Clone)]
 pub struct Report {
     pub registrations: RegistrationReport,
@@ -54,12 +53,9 @@ pub struct Report {
 /// Starts key servers, lets members register, rekeys, and ends everything.
 /// Fails when the key servers do not serve, or refuse a rekey. Members that fail are part of the report.
 pub async fn run(plan: &Plan, mut each: impl FnMut(usize, &Delivered)) -> Result<Report> {
-    let before = &plan.registrations;
-    let (servers, mut fleet) = registrations::begin(before, plan.terms).await?;
+    let (servers, mut fleet, mut registrations) =
+        registrations::register(&plan.registrations, plan.terms).await?;
     let ids = servers.ids();
-    let (registered, cost) =
-        registrations::measure(&mut fleet, &ids, before.limit, before.idle).await?;
-    let listed = registrations::listed(&servers, registered.times.len()).await?;
     let client = servers.primary().await?;
     let mut rekeys = Vec::with_capacity(plan.rekeys);
     for number in 0..plan.rekeys {
@@ -72,15 +68,9 @@ pub async fn run(plan: &Plan, mut each: impl FnMut(usize, &Delivered)) -> Result
         }
     }
     fleet.end().await;
+    registrations.trouble = servers.trouble();
     Ok(Report {
-        registrations: RegistrationReport {
-            members: before.members,
-            servers: before.servers,
-            registrations: registered,
-            listed,
-            cost: Some(cost),
-            trouble: servers.trouble(),
-        },
+        registrations,
         rekeys,
     })
 }
@@ -119,12 +109,9 @@ async fn one(plan: &Plan, client: &Client, fleet: &mut Fleet, ids: &[u32]) -> Re
 async fn count(client: &Client, began: Instant, limit: Duration) -> Vec<(Duration, usize)> {
     let mut seen = Vec::new();
     loop {
-        let last = match client.group(GROUP).await {
-            Ok(status) => status.last_rekey,
-            Err(_) => None,
-        };
+        let status = client.group(GROUP).await.ok();
         let since = runtime::clock::now().saturating_duration_since(began);
-        if let Some(last) = last {
+        if let Some(last) = status.and_then(|status| status.last_rekey) {
             let acknowledged = last.acknowledged.unwrap_or_default();
             seen.push((since, usize::try_from(acknowledged).unwrap_or(usize::MAX)));
             if last.complete {
@@ -169,8 +156,7 @@ impl Delivered {
     }
 
     fn of_members(&self, per_mille: usize) -> Option<Duration> {
-        let times: &Times = &self.members.times;
-        times.reached(per_mille, self.addressed)
+        self.members.times.reached(per_mille, self.addressed)
     }
 }
 

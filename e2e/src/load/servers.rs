@@ -10,8 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use crds::admin::client::Client;
 use crds::admin::status::ServerRole;
-use crds::identity::CertificateFiles;
-use crds::identity::{IdentityKind, IdentityPattern, READERS};
+use crds::identity::{CertificateFiles, IdentityKind, IdentityPattern, READERS};
 use crds::key_server_config::{
     AdminConfig, AdminTls, Authentication, CooperativeConfig, IkeConfig, KeyServerConfig,
     MemberConfig, MetricsConfig, PeerTls, TimingConfig, default_certificate_renew_before,
@@ -68,11 +67,12 @@ struct KeyServer {
     name: String,
     ike: SocketAddr,
     admin: SocketAddr,
-    process: Option<Daemon>,
 }
 
 /// Key servers that run until this is dropped.
 pub struct Servers {
+    // Dropped from the top: the processes end before their ports and files go.
+    processes: Vec<Daemon>,
     servers: Vec<KeyServer>,
     client: Client,
     _ports: Ports,
@@ -99,6 +99,7 @@ impl Servers {
         let servers = plan(count, &mut ports)?;
         let client = write_all(directory.path(), &servers, trust, &mut ports)?;
         let mut running = Self {
+            processes: Vec::new(),
             servers,
             client,
             _ports: ports,
@@ -115,13 +116,7 @@ impl Servers {
 
     /// The ids of the processes.
     pub fn ids(&self) -> Vec<u32> {
-        let running = self.servers.iter().filter_map(|it| it.process.as_ref());
-        running.map(Daemon::id).collect()
-    }
-
-    /// A client of the admin API.
-    pub fn client(&self) -> &Client {
-        &self.client
+        self.processes.iter().map(Daemon::id).collect()
     }
 
     /// The client of the key server that is primary now. While one is being elected it is waited for.
@@ -155,14 +150,14 @@ impl Servers {
     }
 
     fn spawn(&mut self, program: &Path) -> Result<()> {
-        for index in 0..self.servers.len() {
-            let name = self.servers[index].name.clone();
+        for KeyServer { name, .. } in &self.servers {
             let mut command = Command::new(program);
             command
                 .arg("--config")
                 .arg(self.directory.path().join(format!("{name}.yaml")))
                 .env("GETVPN_LOG", "info");
-            self.servers[index].process = Some(Daemon::start(&mut command, &self.log(&name))?);
+            let process = Daemon::start(&mut command, &self.log(name))?;
+            self.processes.push(process);
         }
         Ok(())
     }
@@ -195,10 +190,8 @@ impl Servers {
     }
 
     fn check_alive(&mut self) -> Result<()> {
-        for server in &mut self.servers {
-            if let Some(process) = &mut server.process
-                && process.has_ended()
-            {
+        for (server, process) in self.servers.iter().zip(&mut self.processes) {
+            if process.has_ended() {
                 bail!("key server {} has ended: {}", server.name, process.said());
             }
         }
@@ -265,7 +258,6 @@ fn plan(count: usize, ports: &mut Ports) -> Result<Vec<KeyServer>> {
             name: format!("ks-{index}"),
             ike: SocketAddr::from((address, ike)),
             admin: SocketAddr::from((Ipv4Addr::LOCALHOST, ports.take()?)),
-            process: None,
         })
     });
     servers.collect()
@@ -304,24 +296,21 @@ fn write_all(
             .create(directory.join(format!("data-{name}")))?;
         issue(&tls, directory, name)?;
         let identity = format!("{name}.keyserver.getvpn");
-        let authentication = match trust {
-            Trust::PreSharedKeys(_) => Authentication {
-                pre_shared_keys_file: Some("psk.yaml".into()),
-                ..Authentication::default()
-            },
-            Trust::Certificates(authority) => {
-                let path = |suffix: &str| directory.join(format!("ike-{name}.{suffix}"));
-                authority.write(&identity, &path("pem"), &path("key"))?;
-                Authentication {
-                    certificate: Some(CertificateFiles {
-                        chain_file: format!("ike-{name}.pem").into(),
-                        key_file: format!("ike-{name}.key").into(),
-                        trust_file: "ike-ca.pem".into(),
-                    }),
-                    ..Authentication::default()
-                }
+        let mut authentication = Authentication::default();
+        match trust {
+            Trust::PreSharedKeys(_) => {
+                authentication.pre_shared_keys_file = Some("psk.yaml".into())
             }
-        };
+            Trust::Certificates(authority) => {
+                let (chain, key) = (format!("ike-{name}.pem"), format!("ike-{name}.key"));
+                authority.write(&identity, &directory.join(&chain), &directory.join(&key))?;
+                authentication.certificate = Some(CertificateFiles {
+                    chain_file: chain.into(),
+                    key_file: key.into(),
+                    trust_file: "ike-ca.pem".into(),
+                });
+            }
+        }
         let tls_file = |suffix: &str| PathBuf::from(format!("tls-{name}.{suffix}"));
         let configuration = KeyServerConfig {
             name: Some(name.clone()),
@@ -364,7 +353,9 @@ fn write_all(
             }),
             timing: TimingConfig::default(),
         };
-        write_json(directory, &format!("{name}.yaml"), &configuration)?;
+        // JSON is YAML too.
+        let text = serde_json::to_string_pretty(&configuration)?;
+        write(directory, &format!("{name}.yaml"), &text)?;
     }
     let files = issue(&tls, directory, "administrator")?;
     let addresses = servers.iter().map(|it| it.admin.to_string()).collect();
@@ -416,11 +407,6 @@ fn policy(terms: Terms) -> Result<GroupPolicy> {
             }],
         }],
     }))?)
-}
-
-/// JSON is YAML too.
-fn write_json(directory: &Path, name: &str, value: &KeyServerConfig) -> Result<()> {
-    write(directory, name, &serde_json::to_string_pretty(value)?)
 }
 
 fn write(directory: &Path, name: &str, text: &str) -> Result<()> {

@@ -9,6 +9,8 @@ use anyhow::{Result, ensure};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
 
+use super::{members, resources};
+
 /// Shows what it costs to read so many objects, and to import an access list of so many lines.
 pub(super) fn run(programs: &Path, mut show: impl FnMut(&str)) -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -25,15 +27,13 @@ pub(super) fn run(programs: &Path, mut show: impl FnMut(&str)) -> Result<()> {
             "`kubectl-getvpn {}`: {status}",
             arguments.join(" ")
         );
-        Ok(format!(
-            "{:.2}",
-            (processor_of_children()? - before).as_secs_f64()
-        ))
+        let used = processor_of_children()? - before;
+        Ok(format!("{:.2}", used.as_secs_f64()))
     };
     show("\n| command | processor time, s |\n|---|---|");
     for count in [10, 100, 1_000, 5_000] {
         let explain = ["explain", "10.1.1.1", "10.2.2.2", "-f"];
-        let used = used(&resources(count), &explain)?;
+        let used = used(&(resources(1, 1) + &members("g-0", count)), &explain)?;
         show(&format!("| `explain`, {count} objects | {used} |"));
     }
     for count in [20, 200, 2_000, 200_000] {
@@ -50,21 +50,6 @@ fn processor_of_children() -> Result<Duration> {
     Ok(Duration::from_micros(
         used.num_microseconds().unsigned_abs(),
     ))
-}
-
-fn resources(count: usize) -> String {
-    let mut text = super::resources(1, 1);
-    for number in 0..count {
-        let _ = writeln!(
-            text,
-            "apiVersion: getvpn.dev/v1alpha1
-kind: GroupMember
-metadata: {{ name: m-{number} }}
-spec: {{ groupRef: {{ name: g-0 }}, podSelector: {{ matchLabels: {{ app: a-{number} }} }} }}
----"
-        );
-    }
-    text
 }
 
 /// A router's configuration with a list of so many lines.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 
-use crate::cluster::{Cluster, Namespace, SYSTEM, group, member_pod, pod_process};
+use crate::cluster::{Cluster, Namespace, group, member_pod, pod_process};
 use crate::load::process::Usage;
 
 /// GroupMembers in the namespace.
@@ -41,7 +41,7 @@ fn namespace(cluster: &Cluster, count: usize) -> Result<String> {
     let usage = || Usage::of(&operators);
 
     let before = usage()?;
-    space.apply(&members(count))?;
+    space.apply(&super::members("wan", count))?;
     let begun = Instant::now();
     Cluster::wait_for("every GroupMember to be Ready", LIMIT, || {
         let ready = space.kubectl(&[
@@ -92,8 +92,7 @@ fn namespace(cluster: &Cluster, count: usize) -> Result<String> {
 
 /// The processes of all operators.
 fn operators(cluster: &Cluster) -> Result<Vec<u32>> {
-    let label = "app.kubernetes.io/component=operator";
-    let pods = cluster.items(&["-n", SYSTEM, "pods", "-l", label])?;
+    let pods = cluster.operators()?;
     let ids = pods.iter().map(|pod| {
         let id = pod_process(pod, Some("operator"))?;
         u32::try_from(id).context("a process")
@@ -111,22 +110,6 @@ fn settled(usage: &impl Fn() -> Result<Usage>) -> Result<()> {
         let used = now - std::mem::replace(&mut before, now);
         Ok((used < step / 20).then_some(()))
     })
-}
-
-/// GroupMembers of the group, each for pods of its own.
-fn members(count: usize) -> String {
-    let mut text = String::new();
-    for number in 0..count {
-        let _ = writeln!(
-            text,
-            "apiVersion: getvpn.dev/v1alpha1
-kind: GroupMember
-metadata: {{ name: m-{number} }}
-spec: {{ groupRef: {{ name: wan }}, podSelector: {{ matchLabels: {{ app: a-{number} }} }} }}
----"
-        );
-    }
-    text
 }
 
 /// Pods of the group that no node takes.
