@@ -7,9 +7,7 @@
 use std::io::{IoSlice, IoSliceMut};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::os::fd::AsRawFd;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
@@ -32,13 +30,11 @@ const RECEIVE_BUFFER: usize = 16 << 20;
 const SEND_BUFFER: usize = 4 << 20;
 /// Datagrams that the sender hands over at once below [`FAST`], and otherwise.
 const BATCH: usize = 8;
-/// See [`BATCH`].
 const LARGE_BATCH: usize = 32;
 /// From this rate on the batches are large.
 const FAST: f64 = 400_000.0;
 /// Datagrams that the receiver takes at once, and the room for each.
 const TAKE: usize = 64;
-/// See [`TAKE`].
 const ROOM: usize = 2048;
 /// The sender sleeps only when there is more time than this, and wakes up this much too early: it spins for the rest.
 const SPIN: Duration = Duration::from_micros(100);
@@ -52,7 +48,9 @@ pub(super) fn send(
     time: Duration,
     rate: Option<f64>,
 ) -> Result<Trial> {
-    let receiver = Receiver::start()?;
+    let far = socket_in(FAR.namespace, PORT)?;
+    setsockopt(&far, sockopt::RcvBufForce, &RECEIVE_BUFFER).context("receive buffer")?;
+    far.set_read_timeout(Some(Duration::from_millis(50)))?;
     let socket = socket_in(NEAR.namespace, 0)?;
     setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER).context("send buffer")?;
     if let [only] = to {
@@ -60,12 +58,15 @@ pub(super) fn send(
             .connect(SocketAddr::from((*only, PORT)))
             .with_context(|| format!("connect to {only}"))?;
     }
-    let (sent, elapsed) = pace(&socket, to, size, time, rate)?;
-    let received = receiver.drain()?;
+    let received = AtomicU64::new(0);
+    let receive = |stop: &AtomicBool| count(&far, &received, stop);
+    let (sent, elapsed) = beside("the receiver", receive, || {
+        pace(&socket, to, size, time, rate).inspect(|_| drain(&received))
+    })?;
     let seconds = elapsed.as_secs_f64();
     Ok(Trial {
         sent: sent as f64 / seconds,
-        received: received as f64 / seconds,
+        received: received.into_inner() as f64 / seconds,
     })
 }
 
@@ -142,58 +143,29 @@ fn pace(
     }
 }
 
-/// Counts what arrives at the far end, until it is dropped.
-struct Receiver {
-    received: Arc<AtomicU64>,
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<Result<()>>>,
+/// Calls `act` while a thread serves the far end, until that is told to stop.
+pub(super) fn beside<T>(
+    name: &str,
+    serve: impl FnOnce(&AtomicBool) -> Result<()> + Send,
+    act: impl FnOnce() -> Result<T>,
+) -> Result<T> {
+    let stop = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let serving = scope.spawn(|| serve(&stop));
+        let outcome = act();
+        stop.store(true, Ordering::Relaxed);
+        serving.join().map_err(|_| anyhow!("{name} panicked"))??;
+        outcome
+    })
 }
 
-impl Receiver {
-    fn start() -> Result<Self> {
-        let socket = socket_in(FAR.namespace, PORT)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER).context("receive buffer")?;
-        socket.set_read_timeout(Some(Duration::from_millis(50)))?;
-        let received = Arc::new(AtomicU64::new(0));
-        let stop = Arc::new(AtomicBool::new(false));
-        let thread = {
-            let (received, stop) = (Arc::clone(&received), Arc::clone(&stop));
-            std::thread::spawn(move || count(&socket, &received, &stop))
-        };
-        Ok(Self {
-            received,
-            stop,
-            thread: Some(thread),
-        })
-    }
-
-    /// Waits until nothing arrives any more; how many did.
-    fn drain(mut self) -> Result<u64> {
-        let mut last = self.received.load(Ordering::Relaxed);
-        for _ in 0..DRAIN.1 {
-            std::thread::sleep(DRAIN.0);
-            let now = self.received.load(Ordering::Relaxed);
-            if now == last {
-                break;
-            }
-            last = now;
-        }
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            thread
-                .join()
-                .map_err(|_| anyhow!("the receiver panicked"))??;
-        }
-        Ok(self.received.load(Ordering::Relaxed))
-    }
-}
-
-impl Drop for Receiver {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            // The error of a run that failed already.
-            let _ = thread.join();
+/// Waits until nothing arrives any more.
+fn drain(received: &AtomicU64) {
+    for _ in 0..DRAIN.1 {
+        let before = received.load(Ordering::Relaxed);
+        std::thread::sleep(DRAIN.0);
+        if received.load(Ordering::Relaxed) == before {
+            break;
         }
     }
 }

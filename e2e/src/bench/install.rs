@@ -5,23 +5,31 @@
 //! done, and what is there already stays as it is.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 use e2e_cluster::place::Place;
+use processes::find;
 use runtime::shutdown::Shutdown;
 
 use super::child::run;
 
+const WIREGUARD_MODULE: &str = "golang.zx2c4.com/wireguard";
 /// Version of wireguard-go: the newest of May 2025.
 const WIREGUARD_GO: &str = "v0.0.0-20250521234502-f333402bd9cb";
 /// Version of boringtun-cli.
 const BORINGTUN: &str = "0.7.1";
 /// Version of gotatun-cli.
 const GOTATUN: &str = "0.10.2";
+const STRONGSWAN: [&str; 4] = [
+    "charon-systemd",
+    "strongswan-swanctl",
+    "libstrongswan-standard-plugins",
+    "libcharon-extra-plugins",
+];
 /// How long a build or an installation may take.
 const LIMIT: Duration = Duration::from_secs(20 * 60);
 /// How long a program may take to tell its version.
@@ -52,27 +60,6 @@ pub struct Installed {
     pub version: String,
 }
 
-/// Where a peer comes from.
-enum Source {
-    /// A program of a Go module.
-    Go {
-        module: &'static str,
-        version: &'static str,
-        program: &'static str,
-    },
-    /// A program of a crate.
-    Crate {
-        name: &'static str,
-        version: &'static str,
-        program: &'static str,
-    },
-    /// A program of Debian, with the packages that it needs.
-    Debian {
-        program: &'static str,
-        packages: &'static [&'static str],
-    },
-}
-
 impl Peer {
     /// Its name in tables and in the JSON.
     pub fn name(self) -> &'static str {
@@ -86,77 +73,33 @@ impl Peer {
         }
     }
 
-    fn source(self) -> Source {
-        match self {
-            Self::WireguardGo => Source::Go {
-                module: "golang.zx2c4.com/wireguard",
-                version: WIREGUARD_GO,
-                program: "wireguard",
-            },
-            Self::Boringtun => Source::Crate {
-                name: "boringtun-cli",
-                version: BORINGTUN,
-                program: "boringtun-cli",
-            },
-            Self::Gotatun => Source::Crate {
-                name: "gotatun-cli",
-                version: GOTATUN,
-                program: "gotatun",
-            },
-            Self::Nebula => Source::Debian {
-                program: "nebula",
-                packages: &["nebula"],
-            },
-            Self::Openvpn => Source::Debian {
-                program: "openvpn",
-                packages: &["openvpn"],
-            },
-            Self::Strongswan => Source::Debian {
-                program: "charon-systemd",
-                packages: &[
-                    "charon-systemd",
-                    "strongswan-swanctl",
-                    "libstrongswan-standard-plugins",
-                    "libcharon-extra-plugins",
-                ],
-            },
-        }
-    }
-
-    /// Packages of Debian that it needs, with a file of each that tells whether it is there.
-    fn packages(self) -> Vec<&'static str> {
-        match (self, self.source()) {
-            (_, Source::Debian { packages, .. }) => packages.to_vec(),
-            (Self::WireguardGo | Self::Boringtun | Self::Gotatun, _) => vec!["wireguard-tools"],
-            (Self::Nebula | Self::Openvpn | Self::Strongswan, _) => Vec::new(),
-        }
-    }
-
     /// Installs what is missing; says what before.
     pub fn install(self, shutdown: &Shutdown) -> Result<Installed> {
-        debian(&self.packages(), shutdown)?;
-        match self.source() {
-            Source::Go {
-                module,
-                version,
-                program,
-            } => go(module, version, program, shutdown),
-            Source::Crate {
-                name,
-                version,
-                program,
-            } => crate_(name, version, program, shutdown),
-            Source::Debian { program, packages } => {
-                let found = find(program)
-                    .with_context(|| format!("{program} is not in {}", packages.join(", ")))?;
-                let version = package_version(packages[0], shutdown)?;
-                Ok(Installed {
-                    program: found,
-                    version: format!("{version} (Debian package {})", packages[0]),
-                })
-            }
+        if matches!(self, Self::WireguardGo | Self::Boringtun | Self::Gotatun) {
+            debian(&["wireguard-tools"], shutdown)?;
+        }
+        match self {
+            Self::WireguardGo => go(WIREGUARD_MODULE, WIREGUARD_GO, "wireguard", shutdown),
+            Self::Boringtun => crate_("boringtun-cli", BORINGTUN, "boringtun-cli", shutdown),
+            Self::Gotatun => crate_("gotatun-cli", GOTATUN, "gotatun", shutdown),
+            Self::Nebula => packaged(&["nebula"], shutdown),
+            Self::Openvpn => packaged(&["openvpn"], shutdown),
+            Self::Strongswan => packaged(&STRONGSWAN, shutdown),
         }
     }
+}
+
+/// A program of Debian that has the name of the first of these packages.
+fn packaged(packages: &[&str], shutdown: &Shutdown) -> Result<Installed> {
+    debian(packages, shutdown)?;
+    let name = packages[0];
+    let program =
+        find(name).with_context(|| format!("{name} is not in {}", packages.join(", ")))?;
+    let version = package_version(name, shutdown)?;
+    Ok(Installed {
+        program,
+        version: format!("{version} (Debian package {name})"),
+    })
 }
 
 /// Installs those of these packages that are not there.
@@ -169,7 +112,7 @@ fn debian(packages: &[&str], shutdown: &Shutdown) -> Result<()> {
     if missing.is_empty() {
         return Ok(());
     }
-    say(&format!("installing from Debian: {}", missing.join(", ")));
+    eprintln!("bench: installing from Debian: {}", missing.join(", "));
     let apt = |arguments: &[&str]| {
         let mut command = Command::new("apt-get");
         command
@@ -189,23 +132,22 @@ fn package_version(package: &str, shutdown: &Shutdown) -> Result<String> {
     command.args(["-W", "-f", "${db:Status-Status} ${Version}", package]);
     let told = run(&mut command, ANSWER, shutdown)?;
     let version = told.strip_prefix("installed ");
-    Ok(version
-        .with_context(|| format!("{package} is not installed"))?
-        .trim()
-        .to_owned())
+    let version = version.with_context(|| format!("{package} is not installed"))?;
+    Ok(version.trim().to_owned())
 }
 
 fn go(module: &str, version: &str, program: &str, shutdown: &Shutdown) -> Result<Installed> {
+    let found = find("go");
     let name = module.rsplit('/').next().unwrap_or(module);
     let directory = place(&format!("{name}-{version}"))?;
     let file = directory.join(program);
     if !file.is_file() {
-        if find("go").is_none() {
+        let Some(go) = &found else {
             bail!("Go is not on PATH: install it from https://go.dev/dl");
-        }
-        say(&format!("building {module} {version} (half a minute)"));
+        };
+        eprintln!("bench: building {module} {version} (half a minute)");
         fs::create_dir_all(&directory)?;
-        let mut command = Command::new("go");
+        let mut command = Command::new(go);
         command
             .args(["install", "-trimpath"])
             .arg(format!("{module}@{version}"))
@@ -215,7 +157,8 @@ fn go(module: &str, version: &str, program: &str, shutdown: &Shutdown) -> Result
             .env("CGO_ENABLED", "0");
         run(&mut command, LIMIT, shutdown)?;
     }
-    let go = run(Command::new("go").arg("version"), ANSWER, shutdown).unwrap_or_default();
+    let go = found.and_then(|go| run(Command::new(go).arg("version"), ANSWER, shutdown).ok());
+    let go = go.unwrap_or_default();
     let go = go.split(' ').nth(2).unwrap_or("unknown Go").to_owned();
     Ok(Installed {
         program: present(file)?,
@@ -227,9 +170,7 @@ fn crate_(name: &str, version: &str, program: &str, shutdown: &Shutdown) -> Resu
     let directory = place(&format!("{name}-{version}"))?;
     let file = directory.join("bin").join(program);
     if !file.is_file() {
-        say(&format!(
-            "building the crate {name} {version} (some minutes)"
-        ));
+        eprintln!("bench: building the crate {name} {version} (some minutes)");
         let mut command = Command::new(std::env::var_os("CARGO").unwrap_or("cargo".into()));
         command
             .args(["install", "--locked", "--quiet", "--version", version])
@@ -256,17 +197,4 @@ fn present(file: PathBuf) -> Result<PathBuf> {
 /// A directory of the cache.
 fn place(name: &str) -> Result<PathBuf> {
     Ok(Place::from_environment()?.cache.join("bench").join(name))
-}
-
-/// The program's file on the search path, or in the places of system programs.
-fn find(program: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path)
-        .chain(["/usr/sbin", "/sbin"].map(PathBuf::from))
-        .map(|directory: PathBuf| Path::new(&directory).join(program))
-        .find(|file| file.is_file())
-}
-
-fn say(text: &str) {
-    eprintln!("bench: {text}");
 }

@@ -30,22 +30,16 @@ pub(super) fn up(program: &Path, shutdown: &Shutdown) -> Result<Daemons> {
         fs::create_dir(&run_directory)?;
         let settings = daemons.write(&format!("{letter}.conf"), &settings(end, &directory))?;
         daemons.write(&format!("{letter}.swanctl"), &connection(end, other))?;
-        ip(
-            &format!("-n {} address add {}/32 dev lo", end.namespace, end.inner),
-            shutdown,
-        )?;
+        let address = format!("address add {}/32 dev lo", end.inner);
+        ip(end.namespace, &address, shutdown)?;
         let script = format!(
             "mount --bind '{}' /run && exec '{}'",
             run_directory.display(),
             program.display()
         );
         let settings = settings.to_str().context("a path of letters")?;
-        daemons.start(
-            end,
-            Path::new("sh"),
-            &["-c", &script],
-            &[("STRONGSWAN_CONF", settings)],
-        )?;
+        let environment = [("STRONGSWAN_CONF", settings)];
+        daemons.start(end, Path::new("sh"), &["-c", &script], &environment)?;
     }
     for (end, _) in ENDS {
         let file = directory.join(format!("{}.swanctl", end.letter));
@@ -62,16 +56,11 @@ pub(super) fn up(program: &Path, shutdown: &Shutdown) -> Result<Daemons> {
 }
 
 fn swanctl(end: &End, directory: &Path, arguments: &[&str], shutdown: &Shutdown) -> Result<()> {
+    let settings = directory.join(format!("{}.conf", end.letter));
     let mut command = inside(end.namespace, "swanctl");
-    command
-        .args(arguments)
-        .args(["--uri", &socket(end, directory)])
-        .env(
-            "STRONGSWAN_CONF",
-            directory.join(format!("{}.conf", end.letter)),
-        );
-    run(&mut command, LIMIT, shutdown)?;
-    Ok(())
+    command.env("STRONGSWAN_CONF", settings).args(arguments);
+    command.args(["--uri", &socket(end, directory)]);
+    run(&mut command, LIMIT, shutdown).map(drop)
 }
 
 fn socket(end: &End, directory: &Path) -> String {

@@ -1,6 +1,6 @@
 //! The two namespaces and the veth pair between them.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
@@ -26,12 +26,7 @@ pub(super) struct Turn(#[expect(dead_code, reason = "held, not read")] Flock<Fil
 impl Turn {
     /// Takes it, and removes what a benchmark that was killed has left behind.
     pub(super) fn take() -> Result<Self> {
-        let file = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(LOCK)
-            .context(LOCK)?;
+        let file = File::create(LOCK).context(LOCK)?;
         let Ok(lock) = Flock::lock(file, FlockArg::LockExclusiveNonblock) else {
             bail!("another benchmark runs on this machine ({LOCK} is locked)");
         };
@@ -49,28 +44,22 @@ impl Link {
         let link = Self;
         let names = ENDS.map(|(end, _)| end.namespace.to_owned());
         namespace::create(&names)?;
-        ip(
-            &format!(
-                "-n {} link add {WIRE} type veth peer name {WIRE} netns {}",
-                NEAR.namespace, FAR.namespace
-            ),
-            shutdown,
-        )?;
+        let (near, far) = (NEAR.namespace, FAR.namespace);
+        let pair = format!("link add {WIRE} type veth peer name {WIRE} netns {far}");
+        ip(near, &pair, shutdown)?;
         for (end, _) in ENDS {
-            let name = end.namespace;
-            ip(&format!("-n {name} link set lo up"), shutdown)?;
+            let (name, outer) = (end.namespace, end.outer);
+            ip(name, "link set lo up", shutdown)?;
             ip(
-                &format!("-n {name} address add {}/24 dev {WIRE}", end.outer),
+                name,
+                &format!("address add {outer}/24 dev {WIRE}"),
                 shutdown,
             )?;
-            ip(&format!("-n {name} link set {WIRE} mtu 1500 up"), shutdown)?;
+            ip(name, &format!("link set {WIRE} mtu 1500 up"), shutdown)?;
         }
-        let (near, far) = (NEAR.namespace, FAR.namespace);
-        ip(
-            &format!("-n {near} route add {MANY} via {}", FAR.outer),
-            shutdown,
-        )?;
-        ip(&format!("-n {far} route add local {MANY} dev lo"), shutdown)?;
+        let route = format!("route add {MANY} via {}", FAR.outer);
+        ip(near, &route, shutdown)?;
+        ip(far, &format!("route add local {MANY} dev lo"), shutdown)?;
         Ok(link)
     }
 }
@@ -81,11 +70,11 @@ impl Drop for Link {
     }
 }
 
-/// Runs `ip` with the words of `arguments`.
-pub(super) fn ip(arguments: &str, shutdown: &Shutdown) -> Result<()> {
+/// Runs `ip` for a namespace with the words of `arguments`.
+pub(super) fn ip(namespace: &str, arguments: &str, shutdown: &Shutdown) -> Result<()> {
     let mut command = std::process::Command::new("ip");
-    run(command.args(arguments.split(' ')), LIMIT, shutdown)?;
-    Ok(())
+    command.args(["-n", namespace]).args(arguments.split(' '));
+    run(&mut command, LIMIT, shutdown).map(drop)
 }
 
 /// Removes the namespaces and ends what still runs in them. They are made for the benchmark, and whoever calls this
@@ -93,12 +82,11 @@ pub(super) fn ip(arguments: &str, shutdown: &Shutdown) -> Result<()> {
 fn sweep() {
     let mut names = ENDS.map(|(end, _)| end.namespace.to_owned()).to_vec();
     names.push(format!("{}-ks", NEAR.namespace));
-    let left = namespace::processes(&names);
+    let mut left = namespace::processes(&names);
     for id in &left {
         let _ = kill(Pid::from_raw(*id), Signal::SIGTERM);
     }
     let deadline = Instant::now() + GOODBYE;
-    let mut left = left;
     while !left.is_empty() && Instant::now() < deadline {
         std::thread::sleep(Duration::from_millis(20));
         left = namespace::processes(&names);

@@ -36,33 +36,23 @@ impl Machine {
     /// This machine, now. What cannot be told is `unknown`.
     pub fn of_now(shutdown: &Shutdown) -> Result<Self> {
         super::child::go_on(shutdown)?;
-        let told = |program: &str, arguments: &[&str]| {
+        let told = |program: &str, arguments: &str| {
             let mut command = Command::new(program);
             let source = Path::new(env!("CARGO_MANIFEST_DIR"));
-            command.args(arguments).current_dir(source);
+            command.args(arguments.split(' ')).current_dir(source);
             let told = run(&mut command, ANSWER, shutdown).unwrap_or_default();
             let line = told.lines().next().unwrap_or_default().trim();
             if line.is_empty() { "unknown" } else { line }.to_owned()
         };
         let information = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         Ok(Self {
-            date: told("date", &["-u", "+%Y-%m-%dT%H:%M:%SZ"]),
-            commit: told(
-                "git",
-                &[
-                    "describe",
-                    "--always",
-                    "--dirty",
-                    "--abbrev=12",
-                    "--exclude",
-                    "*",
-                ],
-            ),
+            date: told("date", "-u +%Y-%m-%dT%H:%M:%SZ"),
+            commit: told("git", "describe --always --dirty --abbrev=12 --exclude *"),
             processor: model(&information).unwrap_or_else(|| "unknown".to_owned()),
             processors: std::thread::available_parallelism().map_or(1, usize::from),
-            kernel: told("uname", &["-sr"]),
-            iperf3: told("iperf3", &["--version"]),
-            rustc: told("rustc", &["--version"]),
+            kernel: told("uname", "-sr"),
+            iperf3: told("iperf3", "--version"),
+            rustc: told("rustc", "--version"),
         })
     }
 }

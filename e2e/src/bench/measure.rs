@@ -4,8 +4,12 @@ use std::time::Duration;
 
 /// Octets of UDP payload of the small and the large datagram. The large one fits into every tunnel's MTU.
 pub(super) const SMALL: usize = 64;
-/// See [`SMALL`].
 pub(super) const LARGE: usize = 1344;
+
+const GIGABITS: &str = "Gbit/s";
+const PACKETS: &str = "packets/s";
+const PROCESSOR: &str = "s per Gbit";
+const MEMORY: &str = "MiB";
 
 /// A figure of a data path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,56 +115,29 @@ impl Measure {
 
     pub fn unit(self) -> &'static str {
         match self {
-            Self::TcpOne | Self::TcpFour | Self::TcpEight | Self::TcpBoth => "Gbit/s",
-            Self::ProcessorOne | Self::ProcessorFour => "s per Gbit",
-            Self::SmallWithoutLoss | Self::LargeWithoutLoss | Self::Flood | Self::FloodToMany => {
-                "packets/s"
-            }
-            Self::RoundTrip
-            | Self::RoundTripSlow
-            | Self::RoundTripLoaded
-            | Self::RoundTripLoadedSlow => "µs",
-            Self::Memory => "MiB",
+            Self::TcpOne | Self::TcpFour | Self::TcpEight | Self::TcpBoth => GIGABITS,
+            Self::ProcessorOne | Self::ProcessorFour => PROCESSOR,
+            Self::SmallWithoutLoss | Self::LargeWithoutLoss => PACKETS,
+            Self::Flood | Self::FloodToMany => PACKETS,
+            Self::RoundTrip | Self::RoundTripSlow => "µs",
+            Self::RoundTripLoaded | Self::RoundTripLoadedSlow => "µs",
+            Self::Memory => MEMORY,
             Self::FirstPacket => "ms",
         }
     }
 
-    /// Whether more is better.
     pub fn more_is_better(self) -> bool {
-        match self {
-            Self::TcpOne
-            | Self::TcpFour
-            | Self::TcpEight
-            | Self::TcpBoth
-            | Self::SmallWithoutLoss
-            | Self::LargeWithoutLoss
-            | Self::Flood
-            | Self::FloodToMany => true,
-            Self::ProcessorOne
-            | Self::ProcessorFour
-            | Self::RoundTrip
-            | Self::RoundTripSlow
-            | Self::RoundTripLoaded
-            | Self::RoundTripLoadedSlow
-            | Self::Memory
-            | Self::FirstPacket => false,
-        }
+        matches!(self.unit(), GIGABITS | PACKETS)
     }
 
     /// A value as a reader wants it, without the unit.
     pub fn shown(self, value: f64) -> String {
-        match self {
-            Self::TcpOne | Self::TcpFour | Self::TcpEight | Self::TcpBoth => format!("{value:.2}"),
-            Self::ProcessorOne | Self::ProcessorFour => format!("{value:.3}"),
-            Self::SmallWithoutLoss | Self::LargeWithoutLoss | Self::Flood | Self::FloodToMany => {
-                thousands(value)
-            }
-            Self::Memory => format!("{value:.1}"),
-            Self::RoundTrip
-            | Self::RoundTripSlow
-            | Self::RoundTripLoaded
-            | Self::RoundTripLoadedSlow
-            | Self::FirstPacket => format!("{value:.0}"),
+        match self.unit() {
+            GIGABITS => format!("{value:.2}"),
+            PROCESSOR => format!("{value:.3}"),
+            PACKETS => thousands(value),
+            MEMORY => format!("{value:.1}"),
+            _ => format!("{value:.0}"),
         }
     }
 }

@@ -11,13 +11,10 @@ use super::tunnel::DataPath;
 const COLUMNS: usize = 2;
 /// Width of a panel, of the names left of its bars, and of the room for values right of them.
 const WIDTH: f64 = 520.0;
-/// See [`WIDTH`].
 const NAMES: f64 = 118.0;
-/// See [`WIDTH`].
 const VALUES: f64 = 78.0;
 /// Height of a panel's title, and of a bar with the gap below it.
 const TITLE: f64 = 34.0;
-/// See [`TITLE`].
 const BAR: f64 = 22.0;
 /// Around and between panels.
 const GAP: f64 = 26.0;

@@ -14,33 +14,25 @@ use super::{FAR, NEAR, WIRE, round_trip};
 /// How long the script may take: it waits for each step itself, for up to 20 s.
 const LIMIT: Duration = Duration::from_secs(90);
 
-/// How ESP travels, in the words of the group's policy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Encapsulation {
-    /// In UDP port 4500.
-    Udp,
-    /// As IP protocol 50.
-    Raw,
-}
-
-/// How the members are set up.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Manner {
-    pub(super) encapsulation: Encapsulation,
-    /// Queues of each member's packet path.
-    pub(super) queues: u8,
-}
-
 /// Two members and their key server, until this is dropped.
 pub(super) struct Members {
-    destination: Ipv4Addr,
-    ids: Vec<u32>,
-    first_packet: Option<Duration>,
+    /// The far member's address.
+    pub(super) destination: Ipv4Addr,
+    /// The members' processes; the key server's carries no traffic.
+    pub(super) ids: Vec<u32>,
+    /// From the start of a member's process until its first datagram was answered.
+    pub(super) first_packet: Option<Duration>,
 }
 
 impl Members {
-    /// Brings them up, from the programs in this directory.
-    pub(super) fn up(programs: &Path, manner: Manner, shutdown: &Shutdown) -> Result<Self> {
+    /// Brings them up, from the programs in this directory. `encapsulation` is a word of the group's policy, `Udp` or `Raw`;
+    /// `queues` are those of each member's packet path.
+    pub(super) fn up(
+        programs: &Path,
+        encapsulation: &str,
+        queues: u8,
+        shutdown: &Shutdown,
+    ) -> Result<Self> {
         // Made first: whatever happens from here on, `down` runs.
         let mut members = Self {
             destination: FAR.outer,
@@ -53,14 +45,8 @@ impl Members {
             .env("GETVPN_BIN_DIR", programs)
             .env("INTERFACE_A", WIRE)
             .env("INTERFACE_B", WIRE)
-            .env(
-                "ENCAPSULATION",
-                match manner.encapsulation {
-                    Encapsulation::Udp => "Udp",
-                    Encapsulation::Raw => "Raw",
-                },
-            )
-            .env("PACKET_QUEUES", manner.queues.to_string());
+            .env("ENCAPSULATION", encapsulation)
+            .env("PACKET_QUEUES", queues.to_string());
         let told = run(&mut command, LIMIT, shutdown)?;
         (members.ids, members.destination) =
             read(&told).with_context(|| format!("product-up.sh says {told:?}"))?;
@@ -82,21 +68,6 @@ impl Members {
         let begun = SystemTime::UNIX_EPOCH + Duration::from_nanos(begun);
         self.first_packet = answered.duration_since(begun).ok();
         Ok(())
-    }
-
-    /// From the start of a member's process until its first datagram was answered.
-    pub(super) fn first_packet(&self) -> Option<Duration> {
-        self.first_packet
-    }
-
-    /// The members' processes; the key server's carries no traffic.
-    pub(super) fn ids(&self) -> Vec<u32> {
-        self.ids.clone()
-    }
-
-    /// The far member's address.
-    pub(super) fn destination(&self) -> Ipv4Addr {
-        self.destination
     }
 }
 

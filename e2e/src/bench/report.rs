@@ -34,41 +34,34 @@ pub fn report(
 }
 
 fn versions(machine: &Machine, paths: &[(DataPath, Option<Installed>)]) -> Value {
-    let mut versions = Map::new();
-    versions.insert(
-        "getvpn".to_owned(),
-        format!("{} ({})", machine.commit, machine.rustc).into(),
-    );
-    versions.insert("iperf3".to_owned(), machine.iperf3.clone().into());
+    let ours = format!("{} ({})", machine.commit, machine.rustc);
+    let mut versions = json!({ "getvpn": ours, "iperf3": machine.iperf3 });
     for (path, installed) in paths {
         if let Some(installed) = installed {
-            versions.insert(path.name().to_owned(), installed.version.clone().into());
+            versions[path.name()] = json!(installed.version);
         }
     }
-    versions.into()
+    versions
 }
 
 fn medians(rounds: &Rounds) -> Value {
-    let mut all = Map::new();
+    let mut all = json!({});
     for path in rounds.paths() {
-        let mut figures = Map::new();
+        let mut figures = json!({});
         for measure in Measure::ALL {
             if let Some(spread) = rounds.spread(path, measure) {
-                figures.insert(
-                    measure.name().to_owned(),
-                    json!({
-                        "unit": measure.unit(),
-                        "median": spread.median,
-                        "least": spread.least,
-                        "most": spread.most,
-                        "rounds": spread.rounds,
-                    }),
-                );
+                figures[measure.name()] = json!({
+                    "unit": measure.unit(),
+                    "median": spread.median,
+                    "least": spread.least,
+                    "most": spread.most,
+                    "rounds": spread.rounds,
+                });
             }
         }
-        all.insert(path.name().to_owned(), figures.into());
+        all[path.name()] = figures;
     }
-    all.into()
+    all
 }
 
 fn round(round: &Round) -> Value {

@@ -4,14 +4,15 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, ensure};
 use runtime::shutdown::Shutdown;
 
 use super::child::go_on;
-use super::datagrams::socket_in;
+use super::datagrams::{beside, socket_in};
 use super::measure::SMALL;
 use super::{FAR, NEAR};
 use crate::load::figures::Times;
+use crate::traffic::is_late;
 
 /// UDP port of the end that answers.
 const PORT: u16 = 9901;
@@ -68,15 +69,8 @@ fn with_answers<T>(patience: Duration, act: impl FnOnce(&UdpSocket) -> Result<T>
     answering.set_read_timeout(Some(Duration::from_millis(100)))?;
     let asking = socket_in(NEAR.namespace, 0)?;
     asking.set_read_timeout(Some(patience))?;
-    let stop = AtomicBool::new(false);
-    std::thread::scope(|scope| {
-        let answers = scope.spawn(|| answer(&answering, &stop));
-        let outcome = act(&asking);
-        stop.store(true, Ordering::Relaxed);
-        let answered = answers.join();
-        answered.map_err(|_| anyhow!("the answering end panicked"))??;
-        outcome
-    })
+    let serve = |stop: &AtomicBool| answer(&answering, stop);
+    beside("the answering end", serve, || act(&asking))
 }
 
 fn answer(socket: &UdpSocket, stop: &AtomicBool) -> Result<()> {
@@ -122,11 +116,4 @@ fn answered(socket: &UdpSocket, datagram: &[u8]) -> Result<bool> {
             Err(error) => return Err(error).context("the asking end"),
         }
     }
-}
-
-fn is_late(error: &std::io::Error) -> bool {
-    matches!(
-        error.kind(),
-        std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut
-    )
 }

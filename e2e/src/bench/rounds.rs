@@ -47,14 +47,7 @@ pub fn run(plan: &Plan, progress: &mut Progress, shutdown: &Shutdown) -> Result<
                 samples: Vec::new(),
                 failure: None,
             };
-            let outcome = measure(
-                plan,
-                *path,
-                installed.as_ref(),
-                &mut round,
-                progress,
-                shutdown,
-            );
+            let outcome = measure(plan, installed.as_ref(), &mut round, progress, shutdown);
             go_on(shutdown)?;
             match outcome {
                 Ok(()) => progress.done(&told(&round)),
@@ -73,7 +66,6 @@ pub fn run(plan: &Plan, progress: &mut Progress, shutdown: &Shutdown) -> Result<
 /// Brings one data path up, measures it, and takes it down.
 fn measure(
     plan: &Plan,
-    path: DataPath,
     installed: Option<&Installed>,
     round: &mut Round,
     progress: &Progress,
@@ -81,7 +73,7 @@ fn measure(
 ) -> Result<()> {
     // Dropped in reverse: first the data path, then the link.
     let _link = Link::lay(shutdown)?;
-    let tunnel = Tunnel::up(path, &plan.programs, installed, shutdown)?;
+    let tunnel = Tunnel::up(round.path, &plan.programs, installed, shutdown)?;
     for load in Load::ALL {
         go_on(shutdown)?;
         progress.update(&format!("({})", load.title()));
@@ -119,24 +111,17 @@ fn sample(
     load: Load,
     shutdown: &Shutdown,
 ) -> Result<Vec<(Measure, f64)>> {
-    let to = tunnel.destination;
-    let streams = |streams: Streams| {
-        stream::measure(
-            to,
-            streams,
-            effort.stream_seconds,
-            &tunnel.daemons(),
-            shutdown,
-        )
-    };
+    let to = tunnel.destination();
+    let daemons = tunnel.daemons();
+    let streams = |streams| stream::measure(to, streams, effort.stream_seconds, &daemons, shutdown);
     match load {
         Load::Idle => {
-            let daemons = tunnel.daemons();
-            let first = tunnel.first_packet();
-            let mut values: Vec<(Measure, f64)> = first
-                .map(|time| (Measure::FirstPacket, time.as_secs_f64() * 1e3))
-                .into_iter()
-                .collect();
+            let mut values = Vec::new();
+            if let Tunnel::Ours(members) = tunnel
+                && let Some(time) = members.first_packet
+            {
+                values.push((Measure::FirstPacket, time.as_secs_f64() * 1e3));
+            }
             if !daemons.is_empty() {
                 let resident = Usage::of(&daemons)?.resident as f64 / ENDS.len() as f64;
                 values.push((Measure::Memory, resident / f64::from(1 << 20)));
@@ -194,24 +179,17 @@ fn sample(
 
 /// The median and what 99 of 100 do not exceed, in microseconds.
 fn percentiles(times: &Times, [median, slow]: [Measure; 2]) -> Vec<(Measure, f64)> {
-    let of = |measure, per_mille| {
-        let time = times.percentile(per_mille)?;
-        Some((measure, time.as_secs_f64() * 1e6))
-    };
-    [of(median, 500), of(slow, 990)]
-        .into_iter()
-        .flatten()
-        .collect()
+    let of =
+        |(measure, per_mille)| Some((measure, times.percentile(per_mille)?.as_secs_f64() * 1e6));
+    let figures = [(median, 500), (slow, 990)];
+    figures.into_iter().filter_map(of).collect()
 }
 
 /// One line for the user while the run goes on.
 fn told(round: &Round) -> String {
-    let value = |measure: Measure| {
-        let values = round.samples.iter().flat_map(|sample| &sample.values);
-        values
-            .clone()
-            .find_map(|(of, value)| (*of == measure).then(|| measure.shown(*value)))
-            .unwrap_or_else(|| "–".to_owned())
+    let value = |measure: Measure| match round.value(measure) {
+        Some(value) => measure.shown(value),
+        None => "–".to_owned(),
     };
     format!(
         "TCP {} and {} Gbit/s, UDP {} and {} packets/s, round trip {} µs",

@@ -16,7 +16,7 @@ pub struct Round {
 }
 
 impl Round {
-    fn value(&self, measure: Measure) -> Option<f64> {
+    pub(super) fn value(&self, measure: Measure) -> Option<f64> {
         self.samples
             .iter()
             .flat_map(|sample| &sample.values)

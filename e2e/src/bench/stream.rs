@@ -3,6 +3,7 @@
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -18,7 +19,6 @@ use crate::load::process::Usage;
 const PORT: u16 = 5300;
 /// States of sockets in `/proc/net/tcp`.
 const LISTENING: &str = "0A";
-/// See [`LISTENING`].
 const ESTABLISHED: &str = "01";
 /// What a run may take besides the time of its traffic.
 const SLACK: Duration = Duration::from_secs(12);
@@ -52,34 +52,14 @@ pub(super) fn measure(
 ) -> Result<Flow> {
     let directory = directory()?;
     let _server = serve(directory.path(), shutdown)?;
-    let port = PORT.to_string();
-    let time = seconds.to_string();
-    let count = match streams {
-        Streams::There(count) => count.to_string(),
-        Streams::Both => "1".to_owned(),
+    let mut command = client(to, seconds.into());
+    match streams {
+        Streams::There(count) => command.args(["-J", "-P", &count.to_string()]),
+        Streams::Both => command.args(["-J", "-P", "1", "--bidir"]),
     };
-    let mut command = inside(NEAR.namespace, "iperf3");
-    command
-        .args([
-            "-c",
-            &to.to_string(),
-            "-p",
-            &port,
-            "-t",
-            &time,
-            "-P",
-            &count,
-        ])
-        .args(["-C", "cubic", "-J", "--connect-timeout", "3000"]);
-    if streams == Streams::Both {
-        command.arg("--bidir");
-    }
+    let limit = Duration::from_secs(seconds.into()) + SLACK;
     let before = Usage::of(daemons)?;
-    let told = run(
-        &mut command,
-        Duration::from_secs(seconds.into()) + SLACK,
-        shutdown,
-    )?;
+    let told = run(&mut command, limit, shutdown)?;
     let spent = Usage::of(daemons)?.processor - before.processor;
     let told = serde_json::from_str(&told).context("the report of iperf3")?;
     let (rate, gigabits) = carried(&told, streams).context("iperf3 reports no received octets")?;
@@ -98,17 +78,21 @@ pub(super) fn beside<T>(
 ) -> Result<T> {
     let directory = directory()?;
     let server = serve(directory.path(), shutdown)?;
-    let mut command = inside(NEAR.namespace, "iperf3");
-    command
-        .args(["-c", &to.to_string(), "-p", &PORT.to_string()])
-        // Longer than anything lasts beside it; it ends when this returns.
-        .args(["-t", "600", "-C", "cubic", "--connect-timeout", "3000"]);
-    let mut client = Daemon::start(&mut command, &directory.path().join("client"))?;
+    // Longer than anything lasts beside it; it ends when this returns.
+    let mut client = Daemon::start(&mut client(to, 600), &directory.path().join("client"))?;
     // One connection for the control of `iperf3` and one for the stream.
     wait_for_sockets(&server, ESTABLISHED, 2, shutdown)?;
     let outcome = act()?;
     ensure!(!client.has_ended(), "iperf3 ended: {}", client.said());
     Ok(outcome)
+}
+
+fn client(to: Ipv4Addr, seconds: u16) -> Command {
+    let mut command = inside(NEAR.namespace, "iperf3");
+    command.args(["-c", &to.to_string(), "-p", &PORT.to_string()]);
+    command.args(["-t", &seconds.to_string()]);
+    command.args(["-C", "cubic", "--connect-timeout", "3000"]);
+    command
 }
 
 fn directory() -> Result<tempfile::TempDir> {

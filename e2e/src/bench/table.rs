@@ -53,11 +53,8 @@ fn medians(rounds: &Rounds) -> String {
             if spread.rounds < 2 {
                 return median;
             }
-            format!(
-                "{median} ({} to {})",
-                measure.shown(spread.least),
-                measure.shown(spread.most)
-            )
+            let (least, most) = (measure.shown(spread.least), measure.shown(spread.most));
+            format!("{median} ({least} to {most})")
         }));
         rows.push(row);
     }
@@ -108,13 +105,8 @@ fn failures(rounds: &Rounds, missing: &[Missing]) -> String {
     }
     for round in &rounds.all {
         if let Some(why) = &round.failure {
-            let _ = writeln!(
-                text,
-                "* incomplete: {} in round {}: {}",
-                round.path,
-                round.number,
-                one_line(why)
-            );
+            let (path, number, why) = (round.path, round.number, one_line(why));
+            let _ = writeln!(text, "* incomplete: {path} in round {number}: {why}");
         }
     }
     text

@@ -12,7 +12,7 @@ use runtime::shutdown::Shutdown;
 use super::child::{go_on, run};
 use super::daemons::Daemons;
 use super::install::{Installed, Peer};
-use super::product::{Encapsulation, Manner, Members};
+use super::product::Members;
 use super::{FAR, NEAR, libipsec, nebula, openvpn, wireguard};
 
 /// How long a data path may take to carry the first packets.
@@ -51,13 +51,7 @@ impl fmt::Display for DataPath {
 }
 
 /// A data path that carries packets until it is dropped.
-pub(super) struct Tunnel {
-    /// Where packets of the near end have to go to come to the far end through it.
-    pub(super) destination: Ipv4Addr,
-    ends: Ends,
-}
-
-enum Ends {
+pub(super) enum Tunnel {
     None,
     Ours(Members),
     Theirs(Daemons),
@@ -68,78 +62,47 @@ impl Tunnel {
     pub(super) fn up(
         path: DataPath,
         programs: &Path,
-        peer: Option<&Installed>,
+        installed: Option<&Installed>,
         shutdown: &Shutdown,
     ) -> Result<Self> {
+        let ours = |encapsulation, queues| Members::up(programs, encapsulation, queues, shutdown);
         let tunnel = match path {
-            DataPath::Veth => Self::without_daemons(),
-            DataPath::Getvpn => Self::ours(programs, Encapsulation::Udp, 1, shutdown)?,
-            DataPath::GetvpnRaw => Self::ours(programs, Encapsulation::Raw, 1, shutdown)?,
-            DataPath::GetvpnTwoQueues => Self::ours(programs, Encapsulation::Udp, 2, shutdown)?,
-            DataPath::Peer(peer_kind) => {
-                let installed = peer.context("it is not installed")?;
-                Self::theirs(peer_kind, installed, shutdown)?
+            DataPath::Veth => Self::None,
+            DataPath::Getvpn => Self::Ours(ours("Udp", 1)?),
+            DataPath::GetvpnRaw => Self::Ours(ours("Raw", 1)?),
+            DataPath::GetvpnTwoQueues => Self::Ours(ours("Udp", 2)?),
+            DataPath::Peer(peer) => {
+                let program = &installed.context("it is not installed")?.program;
+                Self::Theirs(match peer {
+                    Peer::WireguardGo | Peer::Boringtun | Peer::Gotatun => {
+                        wireguard::up(peer, program, shutdown)?
+                    }
+                    Peer::Nebula => nebula::up(program, shutdown)?,
+                    Peer::Openvpn => openvpn::up(program, shutdown)?,
+                    Peer::Strongswan => libipsec::up(program, shutdown)?,
+                })
             }
         };
         tunnel.wait_for_packets(shutdown)?;
         Ok(tunnel)
     }
 
+    /// Where packets of the near end have to go to come to the far end through it.
+    pub(super) fn destination(&self) -> Ipv4Addr {
+        match self {
+            Self::None => FAR.outer,
+            Self::Ours(members) => members.destination,
+            Self::Theirs(_) => FAR.inner,
+        }
+    }
+
     /// The processes whose processor time is the data path's.
     pub(super) fn daemons(&self) -> Vec<u32> {
-        match &self.ends {
-            Ends::None => Vec::new(),
-            Ends::Ours(members) => members.ids(),
-            Ends::Theirs(daemons) => daemons.ids(),
+        match self {
+            Self::None => Vec::new(),
+            Self::Ours(members) => members.ids.clone(),
+            Self::Theirs(daemons) => daemons.ids(),
         }
-    }
-
-    /// From the start of a daemon until its first packet was answered; only of our own data path.
-    pub(super) fn first_packet(&self) -> Option<Duration> {
-        match &self.ends {
-            Ends::Ours(members) => members.first_packet(),
-            Ends::None | Ends::Theirs(_) => None,
-        }
-    }
-
-    fn without_daemons() -> Self {
-        Self {
-            destination: FAR.outer,
-            ends: Ends::None,
-        }
-    }
-
-    fn ours(
-        programs: &Path,
-        encapsulation: Encapsulation,
-        queues: u8,
-        shutdown: &Shutdown,
-    ) -> Result<Self> {
-        let manner = Manner {
-            encapsulation,
-            queues,
-        };
-        let members = Members::up(programs, manner, shutdown)?;
-        Ok(Self {
-            destination: members.destination(),
-            ends: Ends::Ours(members),
-        })
-    }
-
-    fn theirs(peer: Peer, installed: &Installed, shutdown: &Shutdown) -> Result<Self> {
-        let program = &installed.program;
-        let daemons = match peer {
-            Peer::WireguardGo | Peer::Boringtun | Peer::Gotatun => {
-                wireguard::up(peer, program, shutdown)?
-            }
-            Peer::Nebula => nebula::up(program, shutdown)?,
-            Peer::Openvpn => openvpn::up(program, shutdown)?,
-            Peer::Strongswan => libipsec::up(program, shutdown)?,
-        };
-        Ok(Self {
-            destination: FAR.inner,
-            ends: Ends::Theirs(daemons),
-        })
     }
 
     /// Three echo requests have to be answered: a path that answers only some is not up yet.
@@ -148,7 +111,7 @@ impl Tunnel {
         loop {
             let mut ping = inside(NEAR.namespace, "ping");
             ping.args(["-c", "3", "-i", "0.2", "-W", "1", "-q"])
-                .arg(self.destination.to_string());
+                .arg(self.destination().to_string());
             let answer = run(&mut ping, PATIENCE, shutdown);
             go_on(shutdown)?;
             match answer {

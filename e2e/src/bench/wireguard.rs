@@ -1,6 +1,7 @@
 //! WireGuard in user space: implementations that are started alike and configured by `wg`.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -25,20 +26,17 @@ pub(super) fn up(peer: Peer, program: &Path, shutdown: &Shutdown) -> Result<Daem
     let mut daemons = Daemons::none()?;
     let mut public = Vec::new();
     for (end, _) in ENDS {
-        let private = run(
-            std::process::Command::new("wg").arg("genkey"),
-            LIMIT,
-            shutdown,
-        )?;
+        let private = run(Command::new("wg").arg("genkey"), LIMIT, shutdown)?;
         let file = daemons.write(&key_name(end), &private)?;
         let script = format!("exec wg pubkey <'{}'", file.display());
-        let mut command = std::process::Command::new("sh");
+        let mut command = Command::new("sh");
         public.push(run(command.args(["-c", &script]), LIMIT, shutdown)?);
     }
     for (end, _) in ENDS {
         let device = device(end);
         daemons.tidy(socket(end));
-        let (arguments, environment) = start_line(peer, &device);
+        let (options, environment) = start_line(peer);
+        let arguments: Vec<&str> = options.split(' ').chain([&*device]).collect();
         daemons.start(end, program, &arguments, environment)?;
     }
     for ((end, other), public) in ENDS.into_iter().zip(public.iter().rev()) {
@@ -47,27 +45,16 @@ pub(super) fn up(peer: Peer, program: &Path, shutdown: &Shutdown) -> Result<Daem
     Ok(daemons)
 }
 
-/// The arguments and variables that keep each implementation in the foreground.
-fn start_line(peer: Peer, device: &str) -> (Vec<&str>, &'static [(&'static str, &'static str)]) {
+/// The options and variables that keep each implementation in the foreground.
+fn start_line(peer: Peer) -> (&'static str, &'static [(&'static str, &'static str)]) {
     match peer {
         Peer::Boringtun => (
-            vec![
-                "--foreground",
-                "--threads",
-                "2",
-                "--disable-drop-privileges",
-                "--verbosity",
-                "error",
-                device,
-            ],
+            "--foreground --threads 2 --disable-drop-privileges --verbosity error",
             &[],
         ),
-        Peer::Gotatun => (
-            vec!["--foreground", "--disable-drop-privileges", device],
-            &[],
-        ),
+        Peer::Gotatun => ("--foreground --disable-drop-privileges", &[]),
         Peer::WireguardGo | Peer::Nebula | Peer::Openvpn | Peer::Strongswan => (
-            vec!["-f", device],
+            "-f",
             &[
                 ("LOG_LEVEL", "error"),
                 // Where the kernel has a WireGuard of its own, it refuses to run without this.
@@ -97,13 +84,13 @@ fn configure(
             .args(["endpoint", &format!("{}:{PORT}", other.outer)]);
         run(&mut command, LIMIT, shutdown).map(drop)
     })?;
-    let (name, inner) = (end.namespace, end.inner);
+    let inner = end.inner;
     for arguments in [
-        format!("-n {name} address add {inner}/32 dev {device}"),
-        format!("-n {name} link set {device} mtu {MTU} up"),
-        format!("-n {name} route add {}/32 dev {device}", other.inner),
+        format!("address add {inner}/32 dev {device}"),
+        format!("link set {device} mtu {MTU} up"),
+        format!("route add {}/32 dev {device}", other.inner),
     ] {
-        ip(&arguments, shutdown).context("the WireGuard device")?;
+        ip(end.namespace, &arguments, shutdown).context("the WireGuard device")?;
     }
     Ok(())
 }

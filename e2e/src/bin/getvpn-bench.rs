@@ -19,6 +19,7 @@ use e2e::bench::measure::Effort;
 use e2e::bench::rounds::{self, Plan};
 use e2e::bench::table::{self, Missing};
 use e2e::bench::{DataPath, Peer, plot, report};
+use e2e::program;
 use runtime::shutdown::Shutdown;
 use testbed::progress::Progress;
 
@@ -56,14 +57,7 @@ async fn main() -> ExitCode {
         // It checks for the end that the user wants everywhere where it waits, and takes down what it made.
         tokio::task::spawn_blocking(move || run(&arguments, &shutdown)).await?
     };
-    match outcome.await {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::from(3),
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    program::exit_code(outcome.await)
 }
 
 /// Measures and tells; whether everything that was asked for was measured.
@@ -72,16 +66,15 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
         bail!("the benchmark makes network namespaces: run it as root");
     }
     let (paths, missing) = paths(arguments, shutdown)?;
+    let (rounds, effort) = if arguments.quick {
+        (1, Effort::quick())
+    } else {
+        (3, Effort::full())
+    };
     let plan = Plan {
         paths,
-        rounds: arguments
-            .rounds
-            .unwrap_or(if arguments.quick { 1 } else { 3 }),
-        effort: if arguments.quick {
-            Effort::quick()
-        } else {
-            Effort::full()
-        },
+        rounds: arguments.rounds.unwrap_or(rounds),
+        effort,
         programs: programs(arguments.programs.as_deref())?,
     };
     let machine = Machine::of_now(shutdown)?;
@@ -92,12 +85,8 @@ fn run(arguments: &Arguments, shutdown: &Shutdown) -> Result<bool> {
     );
     print!("{}", table::table(&rounds, &missing));
     if let Some(directory) = &arguments.output {
-        let json = serde_json::to_string_pretty(&report::report(
-            &machine,
-            &plan.paths,
-            &rounds,
-            &missing,
-        ))?;
+        let report = report::report(&machine, &plan.paths, &rounds, &missing);
+        let json = serde_json::to_string_pretty(&report)?;
         fs::create_dir_all(directory).with_context(|| directory.display().to_string())?;
         write(directory, "latest.json", &format!("{json}\n"))?;
         write(directory, "throughput.svg", &plot::svg(&machine, &rounds))?;
@@ -125,11 +114,9 @@ fn paths(arguments: &Arguments, shutdown: &Shutdown) -> Result<Paths> {
         match installed {
             Ok(installed) => paths.push((path, Some(installed))),
             Err(error) => {
-                eprintln!("bench: {path} cannot be installed: {error:#}");
-                missing.push(Missing {
-                    path,
-                    why: format!("{error:#}"),
-                });
+                let why = format!("{error:#}");
+                eprintln!("bench: {path} cannot be installed: {why}");
+                missing.push(Missing { path, why });
             }
         }
     }
@@ -138,13 +125,7 @@ fn paths(arguments: &Arguments, shutdown: &Shutdown) -> Result<Paths> {
 
 /// The directory of our programs.
 fn programs(chosen: Option<&Path>) -> Result<PathBuf> {
-    let directory = match chosen {
-        Some(directory) => directory.to_owned(),
-        None => {
-            let own = std::env::current_exe().context("this program's own path")?;
-            own.parent().context("no directory")?.to_owned()
-        }
-    };
+    let directory = program::directory(chosen)?;
     for program in ["keyserver", "gm-sidecar"] {
         let file = directory.join(program);
         ensure!(
