@@ -85,60 +85,45 @@ pub struct Seen {
 
 impl Seen {
     /// Names and counts, for tables and to find what never happened.
-    pub fn counts(&self) -> [(&'static str, u64); 22] {
-        [
-            ("datagrams carried", self.datagrams),
-            ("datagrams lost", self.lost),
-            ("datagrams repeated", self.repeated),
-            ("commands committed", self.committed),
-            ("commands of unknown fate committed", self.unknown),
-            ("commands committed twice", self.proposed_twice),
-            ("elections", self.elections),
-            (
-                "rekeys resent by another key server",
-                self.resent_by_another,
-            ),
-            ("key servers restarted", self.restarts),
-            ("disks lost", self.disks_lost),
-            ("all key servers stood still", self.standstills),
-            ("members restarted", self.member_restarts),
-            ("rekeys accepted", self.rekeys_accepted),
-            ("registrations", self.registrations),
-            ("registrations failed", self.failed_registrations),
-            ("registrations without a quorum", self.without_quorum),
-            ("evictions", self.evictions),
-            ("unencrypted packets by a deny", self.clear),
-            ("packets sealed", self.sealed),
-            ("packets opened", self.opened),
-            ("packets held back", self.held_back),
-            ("replayed packets refused", self.replays_refused),
-        ]
+    pub fn counts(mut self) -> [(&'static str, u64); 22] {
+        self.table().map(|(name, count)| (name, *count))
     }
 
     /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
-        self.datagrams += other.datagrams;
-        self.lost += other.lost;
-        self.repeated += other.repeated;
-        self.committed += other.committed;
-        self.unknown += other.unknown;
-        self.proposed_twice += other.proposed_twice;
-        self.elections += other.elections;
-        self.resent_by_another += other.resent_by_another;
-        self.restarts += other.restarts;
-        self.disks_lost += other.disks_lost;
-        self.standstills += other.standstills;
-        self.member_restarts += other.member_restarts;
-        self.rekeys_accepted += other.rekeys_accepted;
-        self.registrations += other.registrations;
-        self.failed_registrations += other.failed_registrations;
-        self.without_quorum += other.without_quorum;
-        self.evictions += other.evictions;
-        self.clear += other.clear;
-        self.sealed += other.sealed;
-        self.opened += other.opened;
-        self.held_back += other.held_back;
-        self.replays_refused += other.replays_refused;
+        for ((_, sum), (_, count)) in self.table().into_iter().zip(other.counts()) {
+            *sum += count;
+        }
+    }
+
+    fn table(&mut self) -> [(&'static str, &mut u64); 22] {
+        [
+            ("datagrams carried", &mut self.datagrams),
+            ("datagrams lost", &mut self.lost),
+            ("datagrams repeated", &mut self.repeated),
+            ("commands committed", &mut self.committed),
+            ("commands of unknown fate committed", &mut self.unknown),
+            ("commands committed twice", &mut self.proposed_twice),
+            ("elections", &mut self.elections),
+            (
+                "rekeys resent by another key server",
+                &mut self.resent_by_another,
+            ),
+            ("key servers restarted", &mut self.restarts),
+            ("disks lost", &mut self.disks_lost),
+            ("all key servers stood still", &mut self.standstills),
+            ("members restarted", &mut self.member_restarts),
+            ("rekeys accepted", &mut self.rekeys_accepted),
+            ("registrations", &mut self.registrations),
+            ("registrations failed", &mut self.failed_registrations),
+            ("registrations without a quorum", &mut self.without_quorum),
+            ("evictions", &mut self.evictions),
+            ("unencrypted packets by a deny", &mut self.clear),
+            ("packets sealed", &mut self.sealed),
+            ("packets opened", &mut self.opened),
+            ("packets held back", &mut self.held_back),
+            ("replayed packets refused", &mut self.replays_refused),
+        ]
     }
 }
 

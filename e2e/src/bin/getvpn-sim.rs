@@ -29,14 +29,11 @@ struct Arguments {
 }
 
 fn plant(text: &str) -> Result<Plant, String> {
-    let known = Plant::ALL.iter().find(|plant| format!("{plant:?}") == text);
-    known.copied().ok_or_else(|| {
-        let names: Vec<String> = Plant::ALL
-            .iter()
-            .map(|plant| format!("{plant:?}"))
-            .collect();
-        format!("`{text}` is none of {}", names.join(", "))
-    })
+    let names = Plant::ALL.map(|plant| format!("{plant:?}"));
+    match names.iter().position(|name| name == text) {
+        Some(index) => Ok(Plant::ALL[index]),
+        None => Err(format!("`{text}` is none of {}", names.join(", "))),
+    }
 }
 
 fn range(text: &str) -> Option<std::ops::Range<u64>> {

@@ -53,17 +53,8 @@ pub struct Violation {
 
 impl fmt::Display for Violation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            seed,
-            rule,
-            at,
-            how,
-        } = self;
-        write!(
-            formatter,
-            "seed {seed}, {:.3} s: {rule:?}: {how}",
-            at.as_secs_f64()
-        )
+        let (seed, rule, at) = (self.seed, self.rule, self.at.as_secs_f64());
+        write!(formatter, "seed {seed}, {at:.3} s: {rule:?}: {}", self.how)
     }
 }
 
@@ -173,17 +164,13 @@ impl Audit {
             .iter()
             .map(|datagram| sha256(&[datagram]))
             .collect();
-        let name = (message.spi.0, message.message_id);
-        match self.rekeys.insert(name, digests.clone()) {
-            Some(known) if known != digests => Err((
-                Rule::MessageIdOnce,
-                format!(
-                    "entry {index}: Message ID {} was used before",
-                    message.message_id
-                ),
-            )),
-            _ => Ok(()),
+        let number = message.message_id;
+        let known = self.rekeys.insert((message.spi.0, number), digests.clone());
+        if known.is_some_and(|known| known != digests) {
+            let how = format!("entry {index}: Message ID {number} was used before");
+            return Err((Rule::MessageIdOnce, how));
         }
+        Ok(())
     }
 
     /// A key server that goes on alone takes an entry of its own for committed.
@@ -224,20 +211,13 @@ impl Audit {
         let Some((header, rest)) = octets.split_at_checked(IKE_HEADER) else {
             return Ok(());
         };
-        let (Some(spis), Some(&first), Some(&exchange), Some(&flags)) = (
-            header.first_chunk::<16>(),
-            header.get(16),
-            header.get(18),
-            header.get(19),
-        ) else {
-            return Ok(());
-        };
+        let spis: [u8; 16] = std::array::from_fn(|at| header[at]);
+        let (first, exchange, flags) = (header[16], header[18], header[19]);
         if exchange == GSA_REKEY {
-            let number = header.get(20..24).and_then(|octets| octets.try_into().ok());
-            let number = number.map_or(0, u32::from_be_bytes);
+            let number = word(header, 20);
             let committed = self
                 .rekeys
-                .get(&(*spis, number))
+                .get(&(spis, number))
                 .is_some_and(|digests| digests.contains(&sha256(&[octets])));
             if !committed {
                 let how = format!("rekey {number} is on the wire and was not committed so");
@@ -249,24 +229,18 @@ impl Audit {
             SKF => 8,
             _ => return Ok(()),
         };
-        let Some(iv) = rest
-            .get(place..place + 8)
-            .and_then(|octets| octets.try_into().ok())
-        else {
+        let Some(iv) = rest.get(place..).and_then(<[u8]>::first_chunk) else {
             return Ok(());
         };
-        let nonce = (*spis, flags & 0b0000_1000, u64::from_be_bytes(iv));
-        let digest = sha256(&[octets]);
-        match self.messages.insert(nonce, digest) {
-            Some(known) if known != digest => Err((
-                Rule::NonceOnce,
-                format!(
-                    "IKE message of exchange {exchange}: nonce {:016x} again",
-                    nonce.2
-                ),
-            )),
-            _ => Ok(()),
+        let (iv, digest) = (u64::from_be_bytes(*iv), sha256(&[octets]));
+        let nonce = (spis, flags & 0b0000_1000, iv);
+        if let Some(known) = self.messages.insert(nonce, digest)
+            && known != digest
+        {
+            let how = format!("IKE message of exchange {exchange}: nonce {iv:016x} again");
+            return Err((Rule::NonceOnce, how));
         }
+        Ok(())
     }
 
     /// A packet leaves a site unencrypted.
@@ -280,7 +254,7 @@ impl Audit {
     }
 
     /// A sealed packet leaves a site.
-    pub(super) fn sealed(&mut self, packet: &[u8], now: Instant) -> Result<u32, Broken> {
+    pub(super) fn sealed(&mut self, packet: &[u8], now: Instant) -> Result<(), Broken> {
         let spi = word(packet, 0);
         let iv = u64::from(word(packet, 8)) << 32 | u64::from(word(packet, 12));
         let digest = sha256(&[packet]);
@@ -300,7 +274,7 @@ impl Audit {
                 let how = format!("SPI {spi:08x} seals {late:.1} s after its end");
                 Err((Rule::KeyInItsTime, how))
             }
-            Some(_) => Ok(spi),
+            Some(_) => Ok(()),
         }
     }
 
@@ -313,15 +287,11 @@ impl Audit {
     ) -> Result<(), Broken> {
         for association in &plane.associations {
             let spi = association.spi.0;
-            let Some(Key { introduced, .. }) = self.keys.get(&spi) else {
+            if !self.keys.contains_key(&spi) {
                 let how = format!("site {site} holds SPI {spi:08x}, which was never committed");
                 return Err((Rule::KeyCommitted, how));
-            };
-            if self
-                .evicted
-                .get(&site)
-                .is_some_and(|evicted| introduced > evicted)
-            {
+            }
+            if self.is_newer(site, spi) {
                 let how =
                     format!("site {site} was evicted and holds SPI {spi:08x}, which is newer");
                 return Err((Rule::EvictedHoldsNothingNew, how));

@@ -43,6 +43,7 @@ pub(super) enum News {
 }
 
 /// The log, its copies, and who leads.
+#[derive(Default)]
 pub(super) struct Consensus {
     pub(super) log: Vec<Vec<u8>>,
     pub(super) copies: Vec<Copy>,
@@ -64,16 +65,9 @@ impl Consensus {
             ..Copy::default()
         };
         Self {
-            log: Vec::new(),
             copies: vec![copy; servers],
-            leader: None,
             followed: vec![None; servers],
-            term: 0,
-            elections: 0,
-            unknown: 0,
-            pending: VecDeque::new(),
-            election: None,
-            news: Vec::new(),
+            ..Self::default()
         }
     }
 
@@ -195,16 +189,10 @@ impl Consensus {
         chance: &mut Chance,
     ) -> Vec<News> {
         let mut told = Vec::new();
-        if self.election.is_some_and(|due| due <= now) {
-            self.election = None;
-            if self.leader.is_none() {
-                self.elect(now, linked, chance);
-            }
+        if self.election.take_if(|due| *due <= now).is_some() && self.leader.is_none() {
+            self.elect(now, linked, chance);
         }
-        for _ in 0..self.pending.len() {
-            let Some(pending) = self.pending.pop_front() else {
-                break;
-            };
+        for pending in std::mem::take(&mut self.pending) {
             if pending.due > now {
                 self.pending.push_back(pending);
             } else if let Some(failed) = self.decide(now, pending, linked, chance) {
@@ -222,11 +210,8 @@ impl Consensus {
                 }
             }
         }
-        let (due, later): (Vec<_>, Vec<_>) = std::mem::take(&mut self.news)
-            .into_iter()
-            .partition(|(due, _)| *due <= now);
-        self.news = later;
-        told.extend(due.into_iter().map(|(_, news)| news));
+        let due = self.news.extract_if(.., |(due, _)| *due <= now);
+        told.extend(due.map(|(_, news)| news));
         self.observe(now, linked, chance);
         told
     }

@@ -1,7 +1,7 @@
 //! The policy of simulated groups: short lives, so that minutes see many rekeys. And what it leaves unencrypted, read from
 //! the packet by other code than the product's.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use crds::policy::{
     Action, AntiReplay, Authorization, Direction, Encapsulation, EspEncryption, GroupPolicy,
@@ -82,13 +82,9 @@ fn rules(network: &str) -> Vec<Rule> {
         source_ports: Vec::new(),
         destination_ports: ports,
     };
+    let names = vec![(DENIED_PORT, DENIED_PORT)];
     vec![
-        rule(
-            "names",
-            Action::Deny,
-            Some(UDP),
-            vec![(DENIED_PORT, DENIED_PORT)],
-        ),
+        rule("names", Action::Deny, Some(UDP), names),
         rule("all", Action::Permit, None, Vec::new()),
     ]
 }
@@ -98,13 +94,8 @@ const UDP: u8 = 17;
 
 /// Whether the first rule that `packet` matches, IPv4 without options and with ports, is an explicit deny.
 pub(super) fn denies(policy: &GroupPolicy, packet: &[u8]) -> bool {
-    let four = |at: usize| -> Option<Ipv4Addr> {
-        let octets: [u8; 4] = packet.get(at..at + 4)?.try_into().ok()?;
-        Some(octets.into())
-    };
-    let port = |at: usize| -> Option<u16> {
-        Some(u16::from_be_bytes(packet.get(at..at + 2)?.try_into().ok()?))
-    };
+    let four = |at: usize| Some(IpAddr::from(*packet.get(at..)?.first_chunk::<4>()?));
+    let port = |at: usize| Some(u16::from_be_bytes(*packet.get(at..)?.first_chunk()?));
     let (Some(0x45), Some(&protocol)) = (packet.first().copied(), packet.get(9)) else {
         return false;
     };
@@ -114,10 +105,8 @@ pub(super) fn denies(policy: &GroupPolicy, packet: &[u8]) -> bool {
         return false;
     };
     let within = |ports: &[(u16, u16)], port: u16| {
-        ports.is_empty()
-            || ports
-                .iter()
-                .any(|(first, last)| (*first..=*last).contains(&port))
+        let holds = |(first, last): &(u16, u16)| (*first..=*last).contains(&port);
+        ports.is_empty() || ports.iter().any(holds)
     };
     let mut associations: Vec<_> = policy.security_associations.iter().collect();
     associations.sort_by_key(|association| association.order);
@@ -126,8 +115,8 @@ pub(super) fn denies(policy: &GroupPolicy, packet: &[u8]) -> bool {
         .flat_map(|association| &association.rules)
         .find(|rule| {
             rule.protocol.is_none_or(|it| it == protocol)
-                && rule.source.contains(&IpAddr::V4(source))
-                && rule.destination.contains(&IpAddr::V4(destination))
+                && rule.source.contains(&source)
+                && rule.destination.contains(&destination)
                 && within(&rule.source_ports, from)
                 && within(&rule.destination_ports, to)
         })

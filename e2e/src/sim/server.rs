@@ -7,9 +7,10 @@ use crds::admin::status::GroupStatus;
 use gikev2::exchange::authentication::PreSharedKeys;
 use gikev2::wire::Identification;
 use gikev2::{Entropy, Secret};
+use keyserver_core::log_time::LogTime;
 use keyserver_core::outcome::Outcome;
 use keyserver_core::secret::SecretBytes;
-use keyserver_core::server::{Config, KeyServer};
+use keyserver_core::server::{Config, KeyServer, Role};
 use keyserver_core::state::State;
 use keyserver_core::state::command::Command;
 use runtime::standstill::Clocks;
@@ -138,6 +139,11 @@ impl Server {
         self.up && self.frozen_until.is_none_or(|until| until <= now)
     }
 
+    /// Tells its key server what it is.
+    pub(super) fn tell(&mut self, now: Instant, role: Role, term: u64, entropy: &mut dyn Entropy) {
+        self.core.handle_role(self.shows(now), role, term, entropy);
+    }
+
     /// Applies the next entry.
     pub(super) fn apply(
         &mut self,
@@ -171,13 +177,8 @@ impl Server {
             octets => State::decode(octets).expect("a snapshot can be read"),
         };
         self.applied = *applied;
-        self.core = key_server(
-            self.number,
-            state,
-            self.shows(now),
-            self.unix_ms(now),
-            entropy,
-        );
+        let (now, unix_ms) = (self.shows(now), self.unix_ms(now));
+        self.core = key_server(self.number, state, now, unix_ms, entropy);
         self.up = true;
     }
 
@@ -188,11 +189,7 @@ impl Server {
     }
 
     /// The moment at which replicated time is `time`, counted from the command just applied.
-    pub(super) fn instant_of(
-        &self,
-        now: Instant,
-        time: keyserver_core::log_time::LogTime,
-    ) -> Instant {
+    pub(super) fn instant_of(&self, now: Instant, time: LogTime) -> Instant {
         now + Duration::from_millis(time.millis_since(self.core.state().time()))
     }
 }

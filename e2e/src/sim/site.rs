@@ -11,7 +11,7 @@ use gikev2::exchange::proposal::IkeProposal;
 use gikev2::initiator::NatTraversal;
 use gikev2::wire::{IdType, Identification};
 use gm_core::DataPlane;
-use gm_core::drop_reason::{DropCounters, DropReason};
+use gm_core::drop_reason::DropReason;
 use gm_core::esp::Encapsulation;
 use gm_core::ip::header::Header;
 use gm_core::ip::virtio::VirtioHeader;
@@ -35,6 +35,11 @@ const SENDERS: usize = 256;
 /// Address of a site's member, also the port of registration.
 pub(super) fn address(site: usize) -> SocketAddr {
     SocketAddr::from(([10, 1, u8::try_from(site).unwrap_or(u8::MAX), 2], 848))
+}
+
+/// The one of so many sites that has this address.
+pub(super) fn at(ip: IpAddr, sites: usize) -> Option<usize> {
+    (0..sites).find(|site| address(*site).ip() == ip)
 }
 
 /// Name of a site's member.
@@ -61,7 +66,6 @@ pub(super) struct Site {
     pub(super) member: GroupMember,
     /// By which it acts: every time that its member or packet path is told or tells is of this clock.
     pub(super) clock: Clock,
-    pub(super) up: bool,
     pub(super) frozen_until: Option<Instant>,
     /// Its packet path does not see time pass, nor new keys.
     pub(super) stuck_at: Option<Instant>,
@@ -76,7 +80,6 @@ pub(super) struct Site {
     registry: Registry,
     outbound: Outbound,
     inbound: Inbound,
-    drops: Arc<DropCounters>,
     generation: u64,
     provider: Provider,
 }
@@ -98,14 +101,12 @@ impl Carrier for Collected {
 
 impl Site {
     pub(super) fn new(number: usize, servers: usize, mode: FailureMode, now: Instant) -> Self {
-        let drops = Arc::new(DropCounters::default());
         Self {
             number,
             servers,
             life: 0,
             member: member(number, servers, mode, now),
             clock: Clock::new(now),
-            up: true,
             frozen_until: None,
             stuck_at: None,
             deaf: false,
@@ -114,9 +115,8 @@ impl Site {
             plan: TrafficPlan::before_registration(mode == FailureMode::FailClosed, Vec::new()),
             installed: Installed::empty(LINK_MTU),
             registry: Registry::default(),
-            outbound: Outbound::new(Arc::clone(&drops), 1),
+            outbound: Outbound::new(Arc::default(), 1),
             inbound: Inbound::new(SENDERS),
-            drops,
             generation: 0,
             provider: Provider::choose(),
         }
@@ -131,7 +131,12 @@ impl Site {
 
     /// Whether it hears and acts.
     pub(super) fn acts(&self, now: Instant) -> bool {
-        self.up && self.frozen_until.is_none_or(|until| until <= now)
+        self.frozen_until.is_none_or(|until| until <= now)
+    }
+
+    /// Whether the control plane reaches it.
+    pub(super) fn hears(&self, now: Instant) -> bool {
+        self.acts(now) && !self.deaf
     }
 
     /// Puts what the state machine wants in force; the new keys.
@@ -240,7 +245,6 @@ impl Site {
             .inbound
             .handle(&self.installed, self.clock.shows(now), &outer, &mut octets)
             .map_err(|refused| {
-                self.drops.add(refused.reason, 1);
                 if let (DropReason::UnknownSpi, Some(spi)) = (refused.reason, refused.spi) {
                     self.unknown = Some((spi, outer.source, outer.destination));
                 }
@@ -311,13 +315,8 @@ fn packet(from: usize, to: usize, port: u16, number: u64) -> Vec<u8> {
             packet.extend(address.octets());
         }
     }
-    let sum = packet
-        .chunks(2)
-        .map(|pair| {
-            pair.iter()
-                .fold(0_u32, |word, octet| word << 8 | u32::from(*octet))
-        })
-        .sum::<u32>();
+    let word = |pair: &[u8]| u32::from(u16::from_be_bytes([pair[0], pair[1]]));
+    let sum: u32 = packet.chunks(2).map(word).sum();
     let sum = (sum & 0xffff) + (sum >> 16);
     let checksum = !((sum & 0xffff) + (sum >> 16)) as u16;
     packet[10..12].copy_from_slice(&checksum.to_be_bytes());

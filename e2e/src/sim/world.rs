@@ -23,7 +23,7 @@ use super::audit::{Audit, Broken, Rule, Violation};
 use super::chance::Chance;
 use super::consensus::{Consensus, News};
 use super::faults::{Fault, Schedule};
-use super::network::{Host, Network, Weather};
+use super::network::{Flight, Host, Load, Network, Weather};
 use super::plant::Plant;
 use super::policy::policy;
 use super::server::Server;
@@ -190,10 +190,7 @@ impl World {
         let ready = self.start + SETTING_UP;
         let mut given = false;
         while self.now < ready {
-            if !given && let Some(leader) = self.acting_leader() {
-                let request = AdminRequest::PutGroup(Box::new(policy.clone()));
-                given = self.ask_server(leader, request);
-            }
+            given = given || self.ask(AdminRequest::PutGroup(Box::new(policy.clone())));
             self.run_until(self.now + Duration::from_millis(500))?;
         }
         Ok(())
@@ -304,25 +301,22 @@ impl World {
             .map(|(number, _)| format!("key server {number} holds another state than the leader"))
     }
 
+    /// Whether two key servers run and speak with each other both ways, for every pair.
     fn linked(&self) -> Vec<Vec<bool>> {
-        let count = self.servers.len();
-        let up: Vec<bool> = self
-            .servers
-            .iter()
-            .map(|server| server.acts(self.now))
-            .collect();
-        let passes = |one, other| {
-            one == other
-                || (self.network.carries(Host::Server(one), Host::Server(other))
-                    && self.network.carries(Host::Server(other), Host::Server(one)))
-        };
-        (0..count)
-            .map(|one| {
-                (0..count)
-                    .map(|other| up[one] && up[other] && passes(one, other))
-                    .collect()
-            })
+        let all = || 0..self.servers.len();
+        let acts = |one: usize| self.servers[one].acts(self.now);
+        let carries = |from, to| self.network.carries(Host::Server(from), Host::Server(to));
+        let passes = |one, other| one == other || (carries(one, other) && carries(other, one));
+        let linked = |one, other| acts(one) && acts(other) && passes(one, other);
+        all()
+            .map(|one| all().map(|other| linked(one, other)).collect())
             .collect()
+    }
+
+    fn send(&mut self, from: Host, to: Host, load: Load) {
+        let flight = Flight { from, to, load };
+        self.network
+            .send(self.now, flight, &mut self.chance, &mut self.seen);
     }
 
     fn run_until(&mut self, end: Instant) -> Result<(), Broken> {
@@ -353,7 +347,7 @@ impl World {
                     server.frozen_until
                 }
             });
-        let sites = self.sites.iter().filter(|site| site.up).filter_map(|site| {
+        let sites = self.sites.iter().filter_map(|site| {
             if !site.acts(now) {
                 site.frozen_until
             } else if site.deaf {
@@ -386,7 +380,7 @@ impl World {
             self.tell(news);
         }
         while let Some(flight) = self.network.arrival(self.now) {
-            self.arrive(flight)?;
+            self.arrive(flight);
         }
         for server in &mut self.servers {
             if server.acts(self.now) {
@@ -395,7 +389,7 @@ impl World {
             }
         }
         for site in &mut self.sites {
-            if site.acts(self.now) && !site.deaf {
+            if site.hears(self.now) {
                 let now = site.clock.shows(self.now);
                 site.member.handle_timeout(now, &mut self.entropy);
             }
@@ -409,11 +403,7 @@ impl World {
             for server in self.servers.iter_mut().filter(|it| it.acts(self.now)) {
                 server.look_at_clocks(self.now);
             }
-            for site in self
-                .sites
-                .iter_mut()
-                .filter(|site| site.acts(self.now) && !site.deaf)
-            {
+            for site in self.sites.iter_mut().filter(|site| site.hears(self.now)) {
                 let (refused, accepted) = site.arrived;
                 let now = site.clock.shows(self.now);
                 site.member
@@ -436,12 +426,9 @@ impl World {
         self.trace = sha256(&[&self.trace, &at, kind.as_bytes(), octets]);
     }
 
-    fn say(&mut self, what: impl FnOnce(&Self) -> String) {
-        if self.listener.is_some() {
-            let (text, at) = (what(self), self.now - self.start);
-            if let Some(listener) = &mut self.listener {
-                listener(at, &text);
-            }
+    fn say(&mut self, what: impl FnOnce() -> String) {
+        if let Some(listener) = &mut self.listener {
+            listener(self.now - self.start, &what());
         }
     }
 
@@ -450,11 +437,9 @@ impl World {
             News::Role(number, role, term) => {
                 // A machine that stands still is told when it goes on; by then there is other news.
                 if self.servers[number].acts(self.now) && self.alone != Some(number) {
-                    self.say(|_| format!("ks-{number} becomes {role:?} of term {term}"));
+                    self.say(|| format!("ks-{number} becomes {role:?} of term {term}"));
                     self.note("role", format!("{number} {role:?}").as_bytes());
-                    let now = self.servers[number].shows(self.now);
-                    let core = &mut self.servers[number].core;
-                    core.handle_role(now, role, term, &mut self.entropy);
+                    self.servers[number].tell(self.now, role, term, &mut self.entropy);
                 }
             }
             News::Failed(number, key) => {

@@ -11,6 +11,7 @@ use crate::sim::chance::Chance;
 use crate::sim::faults::{Fault, Schedule};
 use crate::sim::network::Host;
 use crate::sim::policy::policy;
+use crate::sim::server::Server;
 use crate::sim::{Outage, Survived};
 
 /// Three lives of a key.
@@ -89,7 +90,7 @@ impl World {
 
     /// Rekeys that whoever is ahead knows of.
     fn rekeys(&self) -> u64 {
-        let status = |server: &crate::sim::server::Server| {
+        let status = |server: &Server| {
             server
                 .group_status(self.now)
                 .map_or(0, |status| status.generation)
@@ -107,9 +108,7 @@ impl World {
                 return Err((Rule::KeyCommitted, how));
             }
         }
-        let leads = |server: &&crate::sim::server::Server| {
-            server.up && *server.core.role() == Role::Primary
-        };
+        let leads = |server: &&Server| server.up && *server.core.role() == Role::Primary;
         match self.servers.iter().filter(leads).count() {
             0 | 1 => Ok(()),
             several => Err((Rule::OneOutcome, format!("{several} key servers lead"))),

@@ -1,14 +1,15 @@
 //! What key servers and members want done: datagrams, commands, keys.
 
-use std::net::IpAddr;
+use std::time::Instant;
 
+use gm_core::DataPlane;
 use gm_core::member::MemberEventKind;
 use keyserver_core::audit::AuditEvent;
 use keyserver_core::state::command::{Action, Command};
 
 use super::World;
 use crate::sim::audit::{Broken, GSA_REKEY, Rule, evicts};
-use crate::sim::network::{Flight, Host, Load};
+use crate::sim::network::{Host, Load};
 use crate::sim::plant::Plant;
 use crate::sim::policy::GROUP;
 use crate::sim::server::{self, ed25519_key};
@@ -42,17 +43,13 @@ impl World {
             progress = true;
             self.audit.message(&datagram.payload)?;
             self.count_rekey(number, &datagram.payload);
-            let to = (0..self.sites.len())
-                .find(|site| site::address(*site).ip() == datagram.remote.ip());
-            if let Some(to) = to {
+            if let Some(to) = site::at(datagram.remote.ip(), self.sites.len()) {
                 self.note("server", &datagram.payload);
-                let flight = Flight {
-                    from: Host::Server(number),
-                    to: Host::Site(to),
-                    load: Load::Message(datagram),
-                };
-                self.network
-                    .send(self.now, flight, &mut self.chance, &mut self.seen);
+                self.send(
+                    Host::Server(number),
+                    Host::Site(to),
+                    Load::Message(datagram),
+                );
             }
         }
         while let Some(proposal) = self.servers[number].core.poll_proposal() {
@@ -63,20 +60,14 @@ impl World {
             progress = true;
             if let AuditEvent::RegisteredWithoutQuorum { identity, .. } = &event {
                 self.seen.without_quorum += 1;
-                self.say(|_| format!("ks-{number} registers {identity} without a quorum"));
+                self.say(|| format!("ks-{number} registers {identity} without a quorum"));
             }
             if let AuditEvent::SigningKeyNeeded { group_id, .. } = event {
-                let key = ed25519_key(&mut self.entropy);
+                let (group, key) = (GROUP.to_owned(), ed25519_key(&mut self.entropy));
                 let now = self.servers[number].shows(self.now);
                 let core = &mut self.servers[number].core;
                 // When it is not needed any more, it is refused.
-                let _ = core.handle_signing_key(
-                    now,
-                    group_id,
-                    GROUP.to_owned(),
-                    key,
-                    &mut self.entropy,
-                );
+                let _ = core.handle_signing_key(now, group_id, group, key, &mut self.entropy);
             }
         }
         while self.servers[number].core.poll_admin().is_some() {
@@ -163,7 +154,7 @@ impl World {
                 self.seen.committed = index as u64 + 1;
                 self.seen.proposed_twice += u64::from(!self.known_commands.insert(command.key.0));
                 self.note("commit", &command.key.0);
-                self.say(|_| {
+                self.say(|| {
                     let mut action = format!("{:?}", command.action);
                     action.truncate(600);
                     format!(
@@ -171,9 +162,7 @@ impl World {
                         command.proposer, command.time
                     )
                 });
-                let lives_at = |address: IpAddr| {
-                    (0..self.sites.len()).find(|site| site::address(*site).ip() == address)
-                };
+                let lives_at = |address| site::at(address, self.sites.len());
                 if let Some(site) = evicts(&command, &outcome).and_then(lives_at) {
                     self.audit.evicted(site, index);
                     self.seen.evictions += 1;
@@ -202,7 +191,7 @@ impl World {
         }
         while let Some(event) = self.sites[number].member.poll_event() {
             progress = true;
-            self.say(|_| format!("site {number}: {:?}", event.kind));
+            self.say(|| format!("site {number}: {:?}", event.kind));
             match event.kind {
                 MemberEventKind::Registered { .. } => {
                     self.seen.registrations += 1;
@@ -220,27 +209,8 @@ impl World {
             progress = true;
             let plane = self.sites[number].install();
             let life = self.sites[number].life;
-            self.say(|world| {
-                let now = world.sites[number].clock.shows(world.now);
-                let from_now = |at: std::time::Instant| {
-                    let later = at.saturating_duration_since(now).as_secs_f64();
-                    later - now.saturating_duration_since(at).as_secs_f64()
-                };
-                let keys: Vec<String> = plane
-                    .associations
-                    .iter()
-                    .map(|sa| {
-                        format!(
-                            "{:08x} from {:.1} until {:.1}, gone {:.1}",
-                            sa.spi.0,
-                            from_now(sa.activate_at),
-                            from_now(sa.stop_sending_at),
-                            from_now(sa.delete_at)
-                        )
-                    })
-                    .collect();
-                format!("site {number} installs {}", keys.join("; "))
-            });
+            let now = self.sites[number].clock.shows(self.now);
+            self.say(|| format!("site {number} installs {}", keys(&plane, now)));
             self.audit.installed(number, life, &plane)?;
             self.last_plane = (!plane.associations.is_empty()).then_some(plane);
         }
@@ -251,15 +221,27 @@ impl World {
             let to = { servers }.find(|to| server::address(*to).ip() == datagram.remote.ip());
             if let Some(to) = to {
                 self.note("site", &datagram.payload);
-                let flight = Flight {
-                    from: Host::Site(number),
-                    to: Host::Server(to),
-                    load: Load::Message(datagram),
-                };
-                self.network
-                    .send(self.now, flight, &mut self.chance, &mut self.seen);
+                self.send(
+                    Host::Site(number),
+                    Host::Server(to),
+                    Load::Message(datagram),
+                );
             }
         }
         Ok(progress)
     }
+}
+
+/// The SPIs, each with its times in seconds from `now`.
+fn keys(plane: &DataPlane, now: Instant) -> String {
+    let from_now = |at: Instant| {
+        let later = at.saturating_duration_since(now).as_secs_f64();
+        later - now.saturating_duration_since(at).as_secs_f64()
+    };
+    let keys = plane.associations.iter().map(|sa| {
+        let times = [sa.activate_at, sa.stop_sending_at, sa.delete_at];
+        let (spi, [from, until, gone]) = (sa.spi.0, times.map(from_now));
+        format!("{spi:08x} from {from:.1} until {until:.1}, gone {gone:.1}")
+    });
+    keys.collect::<Vec<_>>().join("; ")
 }

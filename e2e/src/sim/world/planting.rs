@@ -56,9 +56,7 @@ impl World {
                 if let (Some(_), Some(other)) = (leader, other) {
                     self.planted = true;
                     self.alone = Some(other);
-                    let now = self.servers[other].shows(self.now);
-                    let core = &mut self.servers[other].core;
-                    core.handle_role(now, Role::Primary, 0, &mut self.entropy);
+                    self.servers[other].tell(self.now, Role::Primary, 0, &mut self.entropy);
                 }
             }
             Plant::RolledBackDisk => {
@@ -68,9 +66,8 @@ impl World {
                     let saved = self.servers[oldest].saved();
                     self.servers[oldest].restart(self.now, &mut self.entropy);
                     self.consensus.roll_back(oldest, saved);
-                    let now = self.servers[oldest].shows(self.now);
-                    let (term, core) = (self.consensus.term, &mut self.servers[oldest].core);
-                    core.handle_role(now, Role::Primary, term, &mut self.entropy);
+                    let term = self.consensus.term;
+                    self.servers[oldest].tell(self.now, Role::Primary, term, &mut self.entropy);
                 }
             }
         }
@@ -85,12 +82,8 @@ impl World {
         let Some(mut plane) = self.last_plane.take() else {
             return Ok(());
         };
-        let evicted = self
-            .evicted
-            .iter()
-            .copied()
-            .find(|site| self.audit.is_evicted(*site));
-        let Some(evicted) = evicted else {
+        let mut asked = self.evicted.iter().copied();
+        let Some(evicted) = asked.find(|site| self.audit.is_evicted(*site)) else {
             return Ok(());
         };
         // Only what is newer than its eviction: what it had before is its own.

@@ -13,7 +13,7 @@ use crate::sim::site::Fate;
 const DENIED_ONE_IN: u64 = 16;
 
 impl World {
-    pub(super) fn arrive(&mut self, flight: Flight) -> Result<(), Broken> {
+    pub(super) fn arrive(&mut self, flight: Flight) {
         match (flight.to, flight.load) {
             (Host::Server(number), Load::Message(datagram)) => {
                 let server = &mut self.servers[number];
@@ -32,7 +32,7 @@ impl World {
             }
             (Host::Site(number), Load::Message(datagram)) => {
                 let site = &mut self.sites[number];
-                if site.acts(self.now) && !site.deaf {
+                if site.hears(self.now) {
                     site.member.handle_datagram(
                         site.clock.shows(self.now),
                         0,
@@ -44,14 +44,12 @@ impl World {
                 }
             }
             (Host::Site(to), Load::Packet { class, octets }) => {
-                let Host::Site(from) = flight.from else {
-                    return Ok(());
-                };
-                self.packet_arrives(from, to, class, octets);
+                if let Host::Site(from) = flight.from {
+                    self.packet_arrives(from, to, class, octets);
+                }
             }
             (Host::Server(_), Load::Packet { .. }) => {}
         }
-        Ok(())
     }
 
     fn packet_arrives(&mut self, from: usize, to: usize, class: u8, octets: Vec<u8>) {
@@ -67,7 +65,7 @@ impl World {
             }
             Err(DropReason::Replayed) => self.seen.replays_refused += 1,
             Err(reason) => {
-                self.say(|_| format!("site {to} refuses a packet of site {from}: {reason:?}"));
+                self.say(|| format!("site {to} refuses a packet of site {from}: {reason:?}"));
             }
         }
         if let Some((spi, source, destination)) = self.sites[to].unknown.take()
@@ -115,13 +113,8 @@ impl World {
                     for (class, octets) in packets {
                         self.audit.sealed(&octets, self.now)?;
                         self.note("sealed", &octets);
-                        let flight = Flight {
-                            from: Host::Site(from),
-                            to: Host::Site(to),
-                            load: Load::Packet { class, octets },
-                        };
-                        self.network
-                            .send(self.now, flight, &mut self.chance, &mut self.seen);
+                        let packet = Load::Packet { class, octets };
+                        self.send(Host::Site(from), Host::Site(to), packet);
                     }
                 }
             }

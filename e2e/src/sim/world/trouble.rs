@@ -12,7 +12,7 @@ use crate::sim::site;
 
 impl World {
     pub(super) fn fault(&mut self, fault: Fault) {
-        self.say(|_| format!("{fault:?}"));
+        self.say(|| format!("{fault:?}"));
         self.note("fault", format!("{fault:?}").as_bytes());
         match fault {
             Fault::Weather => {
@@ -48,13 +48,8 @@ impl World {
             }
             Fault::LoseDisk(number) => {
                 // One at a time, and never one without which the rest are too few: that is a restore, not an accident.
-                let rest = self
-                    .consensus
-                    .copies
-                    .iter()
-                    .filter(|copy| copy.votes)
-                    .count();
-                if self.servers.len() >= 3 && rest == self.servers.len() {
+                let all_vote = self.consensus.copies.iter().all(|copy| copy.votes);
+                if self.servers.len() >= 3 && all_vote {
                     self.seen.disks_lost += 1;
                     self.consensus.disk_lost(number);
                     self.servers[number].lose_disk(self.now, &mut self.entropy);
@@ -118,12 +113,8 @@ impl World {
         let Some(leader) = self.acting_leader() else {
             return false;
         };
-        self.ask_server(leader, request)
-    }
-
-    pub(super) fn ask_server(&mut self, number: usize, request: AdminRequest) -> bool {
-        let now = self.servers[number].shows(self.now);
-        let core = &mut self.servers[number].core;
+        let now = self.servers[leader].shows(self.now);
+        let core = &mut self.servers[leader].core;
         core.handle_admin(now, request, &mut self.entropy).is_ok()
     }
 
@@ -139,9 +130,6 @@ impl World {
             },
             None => Role::NoQuorum,
         };
-        let term = self.consensus.term;
-        let now = self.servers[number].shows(self.now);
-        let core = &mut self.servers[number].core;
-        core.handle_role(now, role, term, &mut self.entropy);
+        self.servers[number].tell(self.now, role, self.consensus.term, &mut self.entropy);
     }
 }
