@@ -64,19 +64,11 @@ fn is_own(command: &Command, argument: &Arg, level: usize) -> bool {
 }
 
 fn row(text: &mut String, argument: &Arg) {
-    let mut names: Vec<String> = Vec::new();
-    if let Some(short) = argument.get_short() {
-        names.push(format!("-{short}"));
-    }
-    if let Some(long) = argument.get_long() {
-        names.push(format!("--{long}"));
-    }
-    let mut name = names.join(", ");
+    let short = argument.get_short().map(|short| format!("-{short}"));
+    let long = argument.get_long().map(|long| format!("--{long}"));
+    let mut name = Vec::from_iter(short.into_iter().chain(long)).join(", ");
     if argument.is_positional() || argument.get_action().takes_values() {
-        let values: Vec<String> = argument
-            .get_value_names()
-            .map(|names| names.iter().map(ToString::to_string).collect())
-            .unwrap_or_default();
+        let values = argument.get_value_names().unwrap_or_default();
         let values: Vec<String> = values.iter().map(|it| format!("<{it}>")).collect();
         name = format!("{name} {}", values.join(" ")).trim().to_owned();
     }

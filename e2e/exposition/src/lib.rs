@@ -13,7 +13,7 @@ use operator::metrics::{EnrolmentLabel, KindLabel};
 use prometheus_client::registry::Registry;
 use runtime::exposition::Format;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metric {
     /// `gauge`, `counter`, `histogram` or `info`.
     pub kind: String,
@@ -128,15 +128,8 @@ fn parse(text: &str) -> Result<Metrics> {
         if let Some(help) = line.strip_prefix("# HELP ") {
             let (name, help) = help.split_once(' ').context("HELP without a text")?;
             current = name.to_owned();
-            families.insert(
-                current.clone(),
-                Metric {
-                    kind: String::new(),
-                    help: help.trim_end_matches('.').to_owned(),
-                    labels: BTreeSet::new(),
-                    series: BTreeSet::new(),
-                },
-            );
+            let family = families.entry(current.clone()).or_default();
+            family.help = help.trim_end_matches('.').to_owned();
         } else if let Some(kind) = line.strip_prefix("# TYPE ") {
             let (name, kind) = kind.split_once(' ').context("TYPE without a kind")?;
             let family = families.get_mut(name).context("TYPE without HELP")?;
