@@ -46,11 +46,9 @@ pub struct Offender {
     pub source: IpAddr,
     /// The Sender-ID of the last of them; unencrypted packets have none.
     pub sender_id: Option<SenderId>,
-    /// What was wrong with them.
     pub offence: Offence,
     /// How many there were.
     pub packets: u64,
-    /// When the last one came.
     pub last_seen: Instant,
 }
 

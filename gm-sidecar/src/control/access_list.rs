@@ -33,17 +33,11 @@ pub fn access_list(plan: &TrafficPlan) -> Vec<AccessEntryReport> {
 fn action(treatment: Treatment) -> &'static str {
     match treatment {
         Treatment::Clear => "clear",
-        Treatment::Protect {
-            outbound: true,
-            inbound: true,
-        } => "encrypt",
-        Treatment::Protect {
-            outbound: true,
-            inbound: false,
-        } => "encrypt, accept clear",
-        Treatment::Protect {
-            outbound: false, ..
-        } => "send clear, accept both",
+        Treatment::Protect { outbound, inbound } => match (outbound, inbound) {
+            (true, true) => "encrypt",
+            (true, false) => "encrypt, accept clear",
+            (false, _) => "send clear, accept both",
+        },
     }
 }
 

@@ -16,11 +16,7 @@ const LIMIT: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error("{socket}: no answer: {cause}; is the member running?")]
-    NoAnswer {
-        socket: String,
-        /// The operating system's reason.
-        cause: io::Error,
-    },
+    NoAnswer { socket: String, cause: io::Error },
     /// The answer is not what a member says.
     #[error("{socket}: unexpected answer: {answer}")]
     Unexpected { socket: String, answer: String },

@@ -2,37 +2,19 @@
 
 use std::time::Instant;
 
+use gm_core::member::OffenderReport;
 use gm_core::offenders::{Offender, last_of_group};
-use serde::{Deserialize, Serialize};
 
-/// A source of packets that were dropped because they were repeated, outside the time window, or unencrypted.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct OffenderReport {
-    pub source: String,
-    /// The Sender-ID of the last of them; unencrypted packets have none.
-    #[serde(rename = "senderID")]
-    pub sender_id: Option<u32>,
-    /// What was wrong: `too_old`, `too_new`, `replayed` or `clear`.
-    pub reason: String,
-    /// How many there were.
-    pub packets: u64,
-    /// Seconds since the last of them.
-    pub last_seen_seconds: u64,
-}
-
-impl OffenderReport {
-    /// Those of a group, the latest first, out of what the packet path and the firewall rules know.
-    pub fn of_group(group_id: u32, all: &[Offender], now: Instant) -> Vec<Self> {
-        let report = |last: &Offender| Self {
-            source: last.source.to_string(),
-            sender_id: last.sender_id.map(|sender_id| sender_id.0),
-            reason: last.offence.label().to_owned(),
-            packets: last.packets,
-            last_seen_seconds: now.saturating_duration_since(last.last_seen).as_secs(),
-        };
-        last_of_group(group_id, all).iter().map(report).collect()
-    }
+/// Those of a group, the latest first, out of what the packet path and the firewall rules know.
+pub fn of_group(group_id: u32, all: &[Offender], now: Instant) -> Vec<OffenderReport> {
+    let report = |last: &Offender| OffenderReport {
+        source: last.source.to_string(),
+        sender_id: last.sender_id.map(|sender_id| sender_id.0),
+        reason: last.offence.label().to_owned(),
+        packets: last.packets,
+        last_seen_seconds: now.saturating_duration_since(last.last_seen).as_secs(),
+    };
+    last_of_group(group_id, all).iter().map(report).collect()
 }
 
 #[cfg(test)]
@@ -70,7 +52,7 @@ mod tests {
         let now = seen + Duration::from_secs(30);
         let report = Report {
             groups: vec![GroupReport {
-                last_offenders: OffenderReport::of_group(7, &[late, foreign, clear], now),
+                last_offenders: of_group(7, &[late, foreign, clear], now),
                 ..GroupReport::default()
             }],
             ..Report::default()

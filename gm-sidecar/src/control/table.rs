@@ -1,11 +1,9 @@
 //! The state of a member as text for people.
 
-use std::fmt::Write as _;
-
 use crds::member_config::KeyProtocol;
+use gm_core::member::{GroupReport, OffenderReport, TrafficKeyReport};
 
-use super::offenders::OffenderReport;
-use super::report::{GroupReport, Report, TrafficKeyReport};
+use super::report::{DeviceReport, PacketReport, ReplayWindowReport, Report};
 
 /// Names of protocols (IANA protocol-numbers).
 const PROTOCOLS: [(&str, &str); 8] = [
@@ -21,7 +19,6 @@ const PROTOCOLS: [(&str, &str); 8] = [
 
 /// A report as lines of text.
 pub fn render(report: &Report) -> String {
-    let mut text = String::new();
     let ready = match (&report.not_ready, report.ready) {
         (_, true) => "ready".to_owned(),
         (Some(why), false) => format!("not ready ({})", why.replace('\n', "; ")),
@@ -35,61 +32,43 @@ pub fn render(report: &Report) -> String {
         }
         (true, false) => "open: protected flows only encrypted",
     };
-    let _ = writeln!(text, "member {}: {ready}", report.name);
-    let _ = writeln!(text, "firewall rules  {guard}");
-    let _ = writeln!(
-        text,
-        "device          {} mtu {}",
-        report.device.name, report.device.mtu
-    );
-    let _ = writeln!(
-        text,
-        "packets         {} sent encrypted, {} received encrypted",
-        report.packets.sent, report.packets.received
-    );
-    let _ = writeln!(
-        text,
-        "replay windows  {} kept, {} made room for others",
-        report.replay_windows.kept, report.replay_windows.evicted
-    );
+    let DeviceReport { name, mtu } = &report.device;
+    let PacketReport { sent, received, .. } = report.packets;
+    let ReplayWindowReport { kept, evicted } = report.replay_windows;
+    let mut lines = vec![
+        format!("member {}: {ready}", report.name),
+        format!("firewall rules  {guard}"),
+        format!("device          {name} mtu {mtu}"),
+        format!("packets         {sent} sent encrypted, {received} received encrypted"),
+        format!("replay windows  {kept} kept, {evicted} made room for others"),
+    ];
     if !report.without_multicast.is_empty() {
-        let _ = writeln!(
-            text,
-            "no multicast    {}",
-            report.without_multicast.join(", ")
-        );
+        let interfaces = report.without_multicast.join(", ");
+        lines.push(format!("no multicast    {interfaces}"));
     }
     for (rule, count) in report.guard.drops.iter().filter(|(_, count)| **count > 0) {
-        let _ = writeln!(text, "dropped         {count} by drop rule {rule}");
+        lines.push(format!("dropped         {count} by drop rule {rule}"));
     }
     for (reason, count) in &report.drops {
-        let _ = writeln!(text, "dropped         {count} {reason}");
+        lines.push(format!("dropped         {count} {reason}"));
     }
     let unmatched: u64 = report.guard.unmatched.values().sum();
     if unmatched > 0 {
-        let _ = writeln!(
-            text,
+        lines.push(format!(
             "not encrypted   {unmatched} for protected addresses, from addresses that no rule covers: {}",
             report.guard.unmatched_examples.join(", ")
-        );
+        ));
     }
     if !report.access_list.is_empty() {
-        text.push_str("access list\n");
+        lines.push("access list".to_owned());
     }
     for entry in &report.access_list {
-        let _ = writeln!(
-            text,
-            "  {:<5}{:<12}{:<25}{}",
-            entry.number,
-            entry.origin,
-            entry.action,
-            flow(&entry.flow)
-        );
+        let (number, origin, action) = (entry.number, &entry.origin, &entry.action);
+        let flow = flow(&entry.flow);
+        lines.push(format!("  {number:<5}{origin:<12}{action:<25}{flow}"));
     }
-    for group in &report.groups {
-        render_group(&mut text, group);
-    }
-    text
+    lines.extend(report.groups.iter().flat_map(group_lines));
+    lines.join("\n") + "\n"
 }
 
 /// A flow in the words of people: `IPv4 any -> 10.0.0.0/8 TCP destination port 22`.
@@ -114,92 +93,78 @@ fn flow(written: &str) -> String {
     words.join(" ")
 }
 
-fn render_group(text: &mut String, group: &GroupReport) {
-    let _ = writeln!(text, "\ngroup {}", group.group_id);
-    let none = || "-".to_owned();
-    let number = |value: Option<u64>| value.map_or_else(none, |value| value.to_string());
-    let seconds = |value: Option<f64>| value.map_or_else(none, |value| format!("{value:.0} s"));
+fn group_lines(group: &GroupReport) -> Vec<String> {
     let server = match (&group.key_server, &group.key_server_identity) {
         (Some(address), Some(identity)) => format!("{address} ({identity})"),
         _ => "none".to_owned(),
     };
-    let _ = writeln!(
-        text,
-        "  registered    {}",
-        if group.registered { "yes" } else { "no" }
-    );
-    let _ = writeln!(text, "  key server    {server}");
+    let registered = if group.registered { "yes" } else { "no" };
+    let mut lines = vec![
+        format!("\ngroup {}", group.group_id),
+        format!("  registered    {registered}"),
+        format!("  key server    {server}"),
+    ];
     if group.protocol != KeyProtocol::default() {
-        let _ = writeln!(text, "  protocol      {}", group.protocol.word());
+        lines.push(format!("  protocol      {}", group.protocol.word()));
     }
     if let Some(error) = &group.last_error {
-        let _ = writeln!(text, "  last failure  {error}");
+        lines.push(format!("  last failure  {error}"));
     }
-    let _ = writeln!(
-        text,
+    lines.push(format!(
         "  sender-id     {}   policy revision {}   pseudotime {} ms",
-        number(group.sender_id.map(u64::from)),
-        number(group.policy_revision),
-        number(group.pseudotime_milliseconds),
-    );
+        or_dash(group.sender_id),
+        or_dash(group.policy_revision),
+        or_dash(group.pseudotime_milliseconds),
+    ));
     let last = match (group.last_rekey_message_id, group.last_rekey_seconds) {
         (Some(number), Some(since)) => format!("number {number}, {since:.0} s ago"),
         _ => "none since the registration".to_owned(),
     };
-    let _ = writeln!(
-        text,
-        "  last rekey    {last}; rekey SA ends in {}",
-        seconds(group.rekey_sa_remaining_seconds),
-    );
+    let ends = group.rekey_sa_remaining_seconds;
+    let ends = or_dash(ends.map(|seconds| format!("{seconds:.0} s")));
+    lines.push(format!("  last rekey    {last}; rekey SA ends in {ends}"));
     if !group.traffic_keys.is_empty() {
-        let _ = writeln!(
-            text,
+        lines.push(format!(
             "  {:<12}{:<6}{:<4}{:<18}{:<10}{:>8}{:>9}{:>11}{:>11}",
             "SPI", "ASSOC", "IP", "ALGORITHM", "PHASE", "STARTS", "ENDS", "SENT", "RECEIVED"
-        );
+        ));
     }
-    for key in &group.traffic_keys {
-        render_key(text, key);
-    }
+    lines.extend(group.traffic_keys.iter().map(key_line));
     if !group.last_offenders.is_empty() {
-        let _ = writeln!(
-            text,
+        lines.push(format!(
             "  {:<40}{:<11}{:<10}{:>9}{:>11}",
             "DROPPED FROM", "SENDER-ID", "REASON", "PACKETS", "LAST SEEN"
-        );
+        ));
     }
-    for offender in &group.last_offenders {
-        render_offender(text, offender);
-    }
+    lines.extend(group.last_offenders.iter().map(offender_line));
+    lines
 }
 
-fn render_offender(text: &mut String, offender: &OffenderReport) {
-    let sender_id = offender.sender_id.map(|number| number.to_string());
-    let _ = writeln!(
-        text,
-        "  {:<40}{:<11}{:<10}{:>9}{:>10}s",
-        offender.source,
-        sender_id.as_deref().unwrap_or("-"),
-        offender.reason,
-        offender.packets,
-        offender.last_seen_seconds
-    );
+fn offender_line(offender: &OffenderReport) -> String {
+    let sender_id = or_dash(offender.sender_id);
+    format!(
+        "  {:<40}{sender_id:<11}{:<10}{:>9}{:>10}s",
+        offender.source, offender.reason, offender.packets, offender.last_seen_seconds
+    )
 }
 
-fn render_key(text: &mut String, key: &TrafficKeyReport) {
-    let _ = writeln!(
-        text,
+fn key_line(key: &TrafficKeyReport) -> String {
+    format!(
         "  {:<12}{:<6}{:<4}{:<18}{:<10}{:>7.0}s{:>8.0}s{:>11}{:>11}",
         key.spi,
         key.association,
         key.ip_version,
         key.algorithm,
-        key.phase,
+        format!("{:?}", key.phase).to_lowercase(),
         key.activates_in_seconds,
         key.remaining_seconds,
         key.sent_packets,
         key.received_packets
-    );
+    )
+}
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
 #[cfg(test)]

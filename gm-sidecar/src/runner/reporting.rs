@@ -4,8 +4,8 @@ use runtime::clock;
 
 use super::Runner;
 use crate::control::access_list::access_list;
-use crate::control::offenders::OffenderReport;
-use crate::control::report::{DeviceReport, GroupReport, GuardReport, PacketReport, Report};
+use crate::control::offenders;
+use crate::control::report::{DeviceReport, GuardReport, PacketReport, Report, count_packets};
 
 impl Runner {
     pub(super) fn report(&self) -> Report {
@@ -15,6 +15,11 @@ impl Runner {
         offenders.extend_from_slice(self.enforcement.clear_offenders());
         let ready = self.health.ready();
         let now = clock::now();
+        let mut groups = self.member.status(now);
+        for group in &mut groups {
+            count_packets(&mut group.traffic_keys, &statistics);
+            group.last_offenders = offenders::of_group(group.group_id, &offenders, now);
+        }
         Report {
             name: self.config.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -50,15 +55,7 @@ impl Runner {
                 .collect(),
             replay_windows: self.data_path.replay_windows().into(),
             access_list: access_list(&self.member.traffic_plan()),
-            groups: self
-                .member
-                .status(now)
-                .iter()
-                .map(|status| {
-                    let last = OffenderReport::of_group(status.group_id, &offenders, now);
-                    GroupReport::new(status, &statistics, last)
-                })
-                .collect(),
+            groups,
         }
     }
 }

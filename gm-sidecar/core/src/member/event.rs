@@ -7,7 +7,6 @@ use crds::member_config::KeyProtocol;
 
 use crate::esp::Spi;
 
-/// Why a registration is made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RegistrationReason {
     /// Nothing is held yet.
@@ -39,7 +38,6 @@ pub enum RegistrationReason {
     NoRekeySa,
     /// Our own address is another than the one we registered with.
     AddressChanged,
-    /// An administrator asked for it.
     Administrator,
     /// New settings make the old registration void, or may end a wait for it.
     Reconfigured,
@@ -82,13 +80,10 @@ pub enum FailureKind {
     AuthenticationFailed,
     /// The key server knows us and does not admit us to the group.
     NotAuthorized,
-    /// The key server does not know the group.
     UnknownGroup,
     /// The key server cannot admit anybody at the moment.
     KeyServerNotReady,
-    /// Group and member have no algorithms in common.
     NoCommonAlgorithms,
-    /// The group's policy cannot be used by this member.
     PolicyUnusable,
     /// The key server said something that makes no sense.
     ProtocolError,
@@ -119,7 +114,6 @@ pub struct MemberEvent {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MemberEventKind {
-    /// An attempt to register begins.
     RegistrationStarted {
         key_server: SocketAddr,
         protocol: KeyProtocol,
@@ -130,7 +124,6 @@ pub enum MemberEventKind {
         key_server: SocketAddr,
         identity: String,
         sender_id: Option<u32>,
-        /// Revision of the group's policy.
         policy_revision: Option<u64>,
         /// Number of TEKs received.
         traffic_keys: usize,
@@ -141,7 +134,9 @@ pub enum MemberEventKind {
         cause: String,
     },
     /// All key servers were tried in vain; the next round begins after the wait.
-    Waiting { wait: Duration },
+    Waiting {
+        wait: Duration,
+    },
     /// A registration will be made.
     RegistrationDue {
         reason: RegistrationReason,
@@ -162,15 +157,16 @@ pub enum MemberEventKind {
     RekeyRefused {
         /// The closed label of the cause.
         label: &'static str,
-        /// The cause in words.
         cause: String,
     },
-    /// The key server excluded this member.
     Excluded,
-    /// The policy cannot be used by this member.
-    PolicyUnusable { cause: String },
+    PolicyUnusable {
+        cause: String,
+    },
     /// The policy of the KEK has attributes for private use, with these numbers. They concern rekeys only.
-    AttributesIgnored { numbers: Vec<u16> },
+    AttributesIgnored {
+        numbers: Vec<u16>,
+    },
     /// We sealed nearly as much with a TEK as its policy allows: a key server will be asked for its successor.
     VolumeNearlyUsed {
         spi: Spi,

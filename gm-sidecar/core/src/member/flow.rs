@@ -13,7 +13,6 @@ use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
 use crate::ip::Family;
 use crate::spd::{AddressRange, Selector};
 
-/// Every port.
 pub const ANY_PORT: RangeInclusive<u16> = 0..=u16::MAX;
 
 impl AddressRange {
@@ -26,7 +25,6 @@ impl AddressRange {
         }
     }
 
-    /// Every address of `family`.
     pub fn any(family: Family) -> Self {
         match family {
             Family::V4 => Self::V4(Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST),
@@ -34,7 +32,6 @@ impl AddressRange {
         }
     }
 
-    /// The addresses of `network`.
     pub fn network(network: IpNet) -> Self {
         match network {
             IpNet::V4(network) => Self::V4(network.network(), network.broadcast()),
@@ -42,7 +39,6 @@ impl AddressRange {
         }
     }
 
-    /// The family of the range.
     pub fn family(&self) -> Family {
         match self {
             Self::V4(..) => Family::V4,
@@ -50,7 +46,6 @@ impl AddressRange {
         }
     }
 
-    /// First and last address.
     pub fn first_and_last(&self) -> (IpAddr, IpAddr) {
         match *self {
             Self::V4(first, last) => (first.into(), last.into()),
@@ -65,20 +60,12 @@ impl AddressRange {
 
     /// Whether any multicast address is inside.
     pub fn touches_multicast(&self) -> bool {
-        let multicast = match self {
-            Self::V4(..) => Self::V4(
-                Ipv4Addr::new(224, 0, 0, 0),
-                Ipv4Addr::new(239, 255, 255, 255),
-            ),
-            Self::V6(..) => Self::V6(
-                Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0),
-                Ipv6Addr::from(u128::MAX),
-            ),
-        };
-        self.overlaps(&multicast)
+        match self {
+            Self::V4(first, last) => first.octets()[0] <= 239 && last.octets()[0] >= 224,
+            Self::V6(_, last) => last.is_multicast(),
+        }
     }
 
-    /// Whether the two ranges share an address.
     pub fn overlaps(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::V4(first, last), Self::V4(from, to)) => first <= to && from <= last,

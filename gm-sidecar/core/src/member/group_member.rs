@@ -16,7 +16,7 @@ use super::event::MemberEvent;
 use super::membership::Membership;
 use super::settings::GroupSettings;
 use super::skew::{Skew, SkewWatch};
-use super::status::MembershipStatus;
+use super::status::GroupReport;
 use super::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
 use crate::data_plane::DataPlane;
 use crate::esp::Spi;
@@ -129,7 +129,6 @@ impl GroupMember {
         &self.memberships
     }
 
-    /// The memberships, to act on one of them.
     pub fn memberships_mut(&mut self) -> &mut [Membership] {
         &mut self.memberships
     }
@@ -169,18 +168,14 @@ impl GroupMember {
             _ => ExchangeType::GSA_REKEY.0,
         };
         if exchange == Some(&rekey) {
-            let owner = self
-                .memberships
-                .iter()
-                .position(|membership| membership.owns_rekey(local, remote, datagram));
-            match owner.and_then(|owner| self.memberships.get_mut(owner)) {
-                Some(membership) => {
-                    membership.handle_rekey(now, local, remote, datagram, entropy);
-                }
+            let owns = |membership: &Membership| membership.owns_rekey(local, remote, datagram);
+            let concerned = match self.memberships.iter().position(owns) {
+                Some(owner) => &mut self.memberships[owner..=owner],
                 // Nobody's: perhaps the announced successor of somebody's.
-                None => self.memberships.iter_mut().for_each(|membership| {
-                    membership.handle_rekey(now, local, remote, datagram, entropy);
-                }),
+                None => &mut self.memberships[..],
+            };
+            for membership in concerned {
+                membership.handle_rekey(now, local, remote, datagram, entropy);
             }
             return;
         }
@@ -270,7 +265,6 @@ impl GroupMember {
         }
     }
 
-    /// The next datagram to send.
     pub fn poll_transmit(&mut self) -> Option<Transmit> {
         self.farewells.pop_front().or_else(|| {
             self.memberships
@@ -293,12 +287,11 @@ impl GroupMember {
 
     /// Whether keys or policy of any group changed since the last call.
     pub fn take_changed(&mut self) -> bool {
-        let before = std::mem::take(&mut self.changed);
-        self.memberships
-            .iter_mut()
-            .fold(before, |changed, membership| {
-                membership.take_changed() | changed
-            })
+        let mut changed = std::mem::take(&mut self.changed);
+        for membership in &mut self.memberships {
+            changed |= membership.take_changed();
+        }
+        changed
     }
 
     /// Whether everything must be dropped because some group's policy is not known yet.
@@ -320,59 +313,44 @@ impl GroupMember {
 
     /// What the kernel must do with packets.
     pub fn traffic_plan(&self) -> TrafficPlan {
-        let mut entries: Vec<PlanEntry> = self
-            .memberships
-            .iter()
-            .flat_map(|membership| &membership.settings().bypass)
-            .map(|selector| PlanEntry {
-                origin: Origin::Local,
-                treatment: Treatment::Clear,
-                selector: selector.clone(),
-            })
-            .collect();
+        let all = || self.memberships.iter();
+        let bypass = all().flat_map(|membership| &membership.settings.bypass);
+        let local = bypass.map(|selector| PlanEntry {
+            origin: Origin::Local,
+            treatment: Treatment::Clear,
+            selector: selector.clone(),
+        });
         // What a group holds back before it is joined adds nothing where everything is dropped for it, and would
         // take away from `allow_clear`.
-        let memberships = self.memberships.iter();
-        let open = memberships.filter(|membership| !membership.is_closed(self.failure_mode));
-        entries.extend(open.flat_map(Membership::plan));
+        let open = all().filter(|membership| !membership.is_closed(self.failure_mode));
+        let received = all().flat_map(|membership| &membership.list.unnamed);
         TrafficPlan {
             closed: self.is_closed(),
             exposed: self.is_exposed(),
             allow_clear: self.allow_clear.clone(),
-            entries,
-            received: self
-                .memberships
-                .iter()
-                .flat_map(Membership::unnamed)
-                .cloned()
-                .collect(),
+            entries: local.chain(open.flat_map(Membership::plan)).collect(),
+            received: received.cloned().collect(),
         }
     }
 
     /// What the packet path must do with packets. `link_mtu` overrides the interface's, in octets.
     pub fn data_plane(&self, link_mtu: Option<u16>) -> DataPlane {
-        let mut associations = Vec::new();
-        for (group, membership) in self.memberships.iter().enumerate() {
-            associations.extend(membership.keys().associations(group));
-        }
-        DataPlane {
-            local_bypass: self
-                .memberships
-                .iter()
-                .flat_map(|membership| membership.settings().bypass.clone())
-                .collect(),
-            groups: self
-                .memberships
-                .iter()
-                .map(Membership::data_plane_group)
-                .collect(),
-            associations,
+        let mut plane = DataPlane {
             link_mtu,
+            ..DataPlane::default()
+        };
+        for (group, membership) in self.memberships.iter().enumerate() {
+            let bypass = &membership.settings.bypass;
+            plane.local_bypass.extend_from_slice(bypass);
+            plane.groups.push(membership.data_plane_group());
+            plane
+                .associations
+                .extend(membership.keys.associations(group));
         }
+        plane
     }
 
-    /// State of every membership.
-    pub fn status(&self, now: Instant) -> Vec<MembershipStatus> {
+    pub fn status(&self, now: Instant) -> Vec<GroupReport> {
         self.memberships
             .iter()
             .map(|membership| membership.status(now))

@@ -26,15 +26,16 @@ const MOST_RULES: usize = 1024;
 
 /// The access list of one group as it is in force now.
 #[derive(Debug, Default)]
-pub(in crate::member) struct ListInForce {
+pub(super) struct ListInForce {
     lines: Vec<Line>,
-    /// Flows that only the other list encrypts, and that no line names.
-    unnamed: Vec<Selector>,
+    /// Flows that only the other list encrypts. They are no lines: one would let answers pass unencrypted that the firewall
+    /// rules hold back.
+    pub(super) unnamed: Vec<Selector>,
     /// The list by which faster or slower members choose an SA while the change lasts.
-    other: Option<Vec<Rule>>,
+    pub(super) other: Option<Vec<Rule>>,
     change: Option<Change>,
-    /// When the new list is in force, or the change is over.
-    due: Option<Instant>,
+    /// When the new list is in force, or the change is over: [`ListInForce::settle`] has something to do then.
+    pub(super) due: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -56,7 +57,7 @@ struct Line {
 impl ListInForce {
     /// Another list was announced to a member that has this one in force, to be followed from `at` on. `replaced` are
     /// associations that got new numbers.
-    pub(in crate::member) fn take_over(&mut self, at: Instant, replaced: &[(u16, u16)]) {
+    pub(super) fn take_over(&mut self, at: Instant, replaced: &[(u16, u16)]) {
         let mut before = self.rules();
         for rule in &mut before {
             if let Action::Protect { association } = &mut rule.action
@@ -74,7 +75,7 @@ impl ListInForce {
 
     /// Another list was announced that this member follows at once, and others from `at` on: of what it encrypts anew
     /// nothing leaves unencrypted any more, but is accepted so until they do.
-    pub(in crate::member) fn take_over_at_once(&mut self, at: Instant) {
+    pub(super) fn take_over_at_once(&mut self, at: Instant) {
         self.change = Some(Change {
             at,
             before: self.rules(),
@@ -83,7 +84,7 @@ impl ListInForce {
     }
 
     /// Works out what is in force at `now`. `in_use_since` answers from when on an association has keys, if it has any.
-    pub(in crate::member) fn settle(
+    pub(super) fn settle(
         &mut self,
         announced: &[Rule],
         now: Instant,
@@ -130,30 +131,20 @@ impl ListInForce {
     }
 
     /// Moves a change to come, as the keys are moved: it was counted from a wrong estimate of the group's time.
-    pub(in crate::member) fn correct(&mut self, correction: Correction, now: Instant) {
+    pub(super) fn correct(&mut self, correction: Correction, now: Instant) {
         if let Some(change) = &mut self.change {
             correction.apply(&mut change.at, now);
         }
     }
 
-    /// When [`ListInForce::settle`] has something to do.
-    pub(in crate::member) fn due(&self) -> Option<Instant> {
-        self.due
-    }
-
     /// The rules by which we choose an SA for what we send.
-    pub(in crate::member) fn rules(&self) -> Vec<Rule> {
+    pub(super) fn rules(&self) -> Vec<Rule> {
         self.lines.iter().map(|line| line.rule.clone()).collect()
-    }
-
-    /// The list by which others may choose one while a change lasts.
-    pub(in crate::member) fn other(&self) -> Option<Vec<Rule>> {
-        self.other.clone()
     }
 
     /// The list as the kernel has to enforce it, for a member that encrypts what it sends (`outbound`) and refuses
     /// unencrypted packets (`inbound`).
-    pub(in crate::member) fn plan(
+    pub(super) fn plan(
         &self,
         group_id: u32,
         outbound: bool,
@@ -171,12 +162,6 @@ impl ListInForce {
             },
             selector: line.rule.selector.clone(),
         })
-    }
-
-    /// Flows that only the other list encrypts. They are no lines: one would let answers pass unencrypted that the firewall
-    /// rules hold back.
-    pub(in crate::member) fn unnamed(&self) -> &[Selector] {
-        &self.unnamed
     }
 }
 

@@ -21,20 +21,20 @@ mod protocol;
 mod reconfiguring;
 mod registration;
 mod rekeying;
+mod reporting;
 mod session;
 mod time_check;
 
 use crds::member_config::FailureMode;
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use gikev2::Entropy;
-use gikev2::Transmit;
+use gikev2::exchange::datagram::with_marker;
 use gikev2::wire::{GroupSecurityAssociation, Identification};
+use gikev2::{Entropy, Transmit};
 
 use keep_alive::KeepAlive;
-use own_address::OwnAddress;
 use protocol::{Position, Receiver};
 use session::Session;
 use time_check::TimeQuestion;
@@ -46,14 +46,13 @@ use super::list_in_force::ListInForce;
 use super::policy::GroupPolicy;
 use super::pseudotime::Estimate;
 use super::settings::GroupSettings;
-use super::traffic_keys::TrafficKeys;
+use super::traffic_keys::{TrafficKeys, soft_limit};
 use super::traffic_plan::PlanEntry;
 use crate::data_plane;
 use crate::esp::Spi;
-use crate::spd::Selector;
 
 pub struct Membership {
-    settings: GroupSettings,
+    pub(super) settings: GroupSettings,
     servers: KeyServerList,
     back_off: BackOff,
     session: Option<Session>,
@@ -65,8 +64,8 @@ pub struct Membership {
     unknown_spi: UnknownSpiGate,
     policy: GroupPolicy,
     /// What is in force of the policy's access list.
-    list: ListInForce,
-    keys: TrafficKeys,
+    pub(super) list: ListInForce,
+    pub(super) keys: TrafficKeys,
     receiver: Option<Receiver>,
     /// When to register again because the KEK nears its end.
     rekey_soft: Option<Instant>,
@@ -93,34 +92,28 @@ pub struct Membership {
 }
 
 /// Facts about the last successful registration.
-#[derive(Debug, Clone)]
-pub(super) struct Registered {
-    pub(super) key_server: SocketAddr,
+struct Registered {
+    key_server: SocketAddr,
     /// Where we heard the key server's answer.
     local: SocketAddr,
-    own_address: OwnAddress,
-    pub(super) identity: Identification,
-    pub(super) proposal: Option<String>,
-    pub(super) at: Instant,
+    /// Another address of ours, and how many looks in a row found it.
+    other_address: Option<(IpAddr, u8)>,
+    identity: Identification,
+    proposal: Option<String>,
+    at: Instant,
 }
 
-/// The last accepted rekey.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct LastRekey {
-    pub(super) message_id: u32,
-    pub(super) at: Instant,
-}
-
-#[derive(Debug, Clone, Default)]
-pub(super) struct Statistics {
-    pub(super) registrations: u64,
-    pub(super) failed_attempts: u64,
-    pub(super) rekeys_accepted: u64,
-    pub(super) rekeys_repeated: u64,
-    pub(super) rekeys_refused: BTreeMap<&'static str, u64>,
-    pub(super) last_rekey: Option<LastRekey>,
-    pub(super) last_error: Option<String>,
-    pub(super) last_failure: Option<FailureKind>,
+#[derive(Default)]
+struct Statistics {
+    registrations: u64,
+    failed_attempts: u64,
+    rekeys_accepted: u64,
+    rekeys_repeated: u64,
+    rekeys_refused: BTreeMap<String, u64>,
+    /// Message ID of the last accepted rekey, and when it came.
+    last_rekey: Option<(u32, Instant)>,
+    last_error: Option<String>,
+    last_failure: Option<FailureKind>,
 }
 
 /// Limits registrations caused by packets that anyone can forge.
@@ -173,11 +166,6 @@ impl Membership {
         self.settings.group_id
     }
 
-    /// What the membership was told.
-    pub fn settings(&self) -> &GroupSettings {
-        &self.settings
-    }
-
     /// Whether a key server has admitted us since start, or since the last fresh start.
     pub fn is_registered(&self) -> bool {
         self.registered.is_some()
@@ -191,11 +179,6 @@ impl Membership {
     /// Whether keys are held, so that the group's traffic can be received.
     pub fn has_keys(&self) -> bool {
         !self.keys.is_empty()
-    }
-
-    /// Whether an SA of the group has this SPI.
-    pub fn knows(&self, spi: Spi) -> bool {
-        self.keys.contains(spi)
     }
 
     /// Whether an SA of the group has this SPI or had it not long ago.
@@ -222,7 +205,7 @@ impl Membership {
         if let Some(receiver) = &mut self.receiver {
             receiver.handle_timeout(now);
         }
-        if self.keys.expire(now) || self.list.due().is_some_and(|at| at <= now) {
+        if self.keys.expire(now) || self.list.due.is_some_and(|at| at <= now) {
             self.settle(now);
         }
         self.notice_lost_keys(now, entropy);
@@ -242,39 +225,28 @@ impl Membership {
 
     /// When [`Membership::handle_timeout`] is due, and why.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        let mut earliest: Option<(Instant, &'static str)> = None;
-        let mut consider = |candidate: Option<(Instant, &'static str)>| {
-            if let Some((at, reason)) = candidate
-                && earliest.is_none_or(|(known, _)| at < known)
-            {
-                earliest = Some((at, reason));
-            }
-        };
+        let named = |at: Option<Instant>, reason| Some((at?, reason));
         let session = self.session.as_ref();
-        consider(session.and_then(|session| session.initiator.poll_timeout()));
-        consider(session.and_then(|session| Some((session.probe?, "liveness"))));
-        consider(self.receiver.as_ref().and_then(Receiver::poll_timeout));
-        let keep_alive = self.keep_alive.as_ref();
-        consider(keep_alive.map(|path| (path.due, "keep-alive")));
-        let question = self.time_question.as_ref();
-        consider(question.map(|question| (question.due(), "question for the pseudotime")));
-        consider(self.keys.next_end().map(|at| (at, "end of a traffic key")));
-        consider(self.list.due().map(|at| (at, "change of the access list")));
-        if !self.is_registering() {
-            consider(self.next_attempt.map(|(at, reason)| (at, reason.label())));
-            if self.next_attempt.is_none() {
-                consider(
-                    self.keys
-                        .soft_expiry()
-                        .map(|at| (at, "traffic key without successor")),
-                );
-                consider(
-                    self.rekey_soft
-                        .map(|at| (at, "rekey key without successor")),
-                );
-            }
-        }
-        earliest
+        let question = self.time_question.as_ref().map(TimeQuestion::due);
+        let always = [
+            session.and_then(|session| session.initiator.poll_timeout()),
+            named(session.and_then(|session| session.probe), "liveness"),
+            self.receiver.as_ref().and_then(Receiver::poll_timeout),
+            named(self.keep_alive.as_ref().map(|path| path.due), "keep-alive"),
+            named(question, "question for the pseudotime"),
+            named(self.keys.next_end(), "end of a traffic key"),
+            named(self.list.due, "change of the access list"),
+        ];
+        let registration = match self.next_attempt {
+            _ if self.is_registering() => [None, None],
+            Some((at, reason)) => [Some((at, reason.label())), None],
+            None => [
+                named(self.keys.soft_expiry(), "traffic key without successor"),
+                named(self.rekey_soft, "rekey key without successor"),
+            ],
+        };
+        let all = always.into_iter().chain(registration).flatten();
+        all.min_by_key(|(at, _)| *at)
     }
 
     /// The next datagram to send; its local port says from which socket.
@@ -338,7 +310,7 @@ impl Membership {
             group_id: self.settings.group_id,
             direction: self.policy.direction(self.settings.direction),
             rules: self.list.rules(),
-            other_list: self.list.other(),
+            other_list: self.list.other.clone(),
             pseudotime: self.pseudotime.get(),
         }
     }
@@ -351,38 +323,14 @@ impl Membership {
         self.list.plan(self.group_id(), encrypts, refuses_clear)
     }
 
-    /// Flows that others may encrypt already, or still, although our list does not name them.
-    pub(super) fn unnamed(&self) -> &[Selector] {
-        self.list.unnamed()
-    }
-
-    pub(super) fn keys(&self) -> &TrafficKeys {
-        &self.keys
-    }
-
-    pub(super) fn policy(&self) -> &GroupPolicy {
-        &self.policy
-    }
-
-    pub(super) fn statistics(&self) -> &Statistics {
-        &self.statistics
-    }
-
-    pub(super) fn registered(&self) -> Option<&Registered> {
-        self.registered.as_ref()
-    }
-
-    pub(super) fn receiver_expires(&self) -> Option<Instant> {
+    fn receiver_expires(&self) -> Option<Instant> {
         self.receiver.as_ref().and_then(Receiver::expires)
     }
 
-    pub(super) fn next_registration(&self) -> Option<Instant> {
-        self.next_attempt
-            .map(|(at, _)| at)
-            .into_iter()
-            .chain(self.keys.soft_expiry())
-            .chain(self.rekey_soft)
-            .min()
+    /// Plans a registration before the end of the Rekey SA that is held now.
+    fn note_rekey_sa(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        let expires = self.receiver_expires();
+        self.rekey_soft = expires.and_then(|at| soft_limit(now, at, Duration::ZERO, entropy));
     }
 
     /// Takes over where the Rekey SA of `gsa` says that rekeys arrive.
@@ -395,17 +343,22 @@ impl Membership {
             .then(|| SocketAddr::new(address, destination.ports.start));
     }
 
+    /// Sends a message outside of any session, with the non-ESP marker where the ports ask for one.
+    fn send(&mut self, local: SocketAddr, remote: SocketAddr, message: Vec<u8>) {
+        self.transmits.push_back(Transmit {
+            local,
+            remote,
+            payload: with_marker(local, remote, message),
+        });
+    }
+
     fn note_exclusion(&mut self) {
         self.changed |= !self.excluded;
         self.excluded = true;
     }
 
     fn is_registering(&self) -> bool {
-        self.wanted.is_some()
-            || self
-                .session
-                .as_ref()
-                .is_some_and(|session| session.registering)
+        self.wanted.is_some() || self.session.as_ref().is_some_and(|it| it.registering)
     }
 
     fn request_registration(&mut self, now: Instant, reason: RegistrationReason, delay: Duration) {

@@ -29,6 +29,6 @@ pub use event::{FailureKind, MemberEvent, MemberEventKind, RegistrationReason};
 pub use group_member::{GroupMember, Reconfigured};
 pub use membership::Membership;
 pub use settings::{GdoiNames, GroupSettings, Protocol, Timing};
-pub use status::{KeyPhase, MembershipStatus, TrafficKeyStatus};
+pub use status::{GroupReport, KeyPhase, OffenderReport, TrafficKeyReport};
 pub use traffic_keys::Sealed;
 pub use traffic_plan::TrafficPlan;

@@ -18,10 +18,11 @@ use crate::spd::{Action, AddressRange, Rule, Selector};
 pub(super) struct GroupPolicy {
     pub(super) rules: Vec<Rule>,
     /// Whether the rules are those of an access list; else each protects what an SA's selectors name.
-    listed: bool,
+    pub(super) listed: bool,
     /// Selectors of SAs whose policy gave no number. The place in here is the number.
     numbered: Vec<(TrafficSelector, TrafficSelector)>,
-    receive_only: bool,
+    /// Whether the group has its members send unencrypted.
+    pub(super) receive_only: bool,
     pub(super) revision: Option<u64>,
     pub(super) sender_id_bits: Option<u8>,
     /// Delay until senders use a new SA that states none of its own (GWP_ATD).
@@ -99,16 +100,6 @@ impl GroupPolicy {
         }
     }
 
-    /// Whether the group has its members send unencrypted.
-    pub(super) fn is_receive_only(&self) -> bool {
-        self.receive_only
-    }
-
-    /// Whether an access list says what is protected; else the selectors of the SAs do.
-    pub(super) fn is_listed(&self) -> bool {
-        self.listed
-    }
-
     /// The data policies of `gsa`, which was taken over, with the numbers by which rules name their SAs.
     ///
     /// Without our private attribute, policies with equal selectors are keys of one association, in whatever message they
@@ -118,10 +109,8 @@ impl GroupPolicy {
         gsa: &'a GroupSecurityAssociation,
     ) -> Vec<(u16, &'a DataSaPolicy)> {
         let number = |policy: &DataSaPolicy| {
-            let mut known = self.numbered.iter();
-            let place = known.position(|(source, destination)| {
-                *source == policy.source && *destination == policy.destination
-            });
+            let selectors = (policy.source, policy.destination);
+            let place = self.numbered.iter().position(|known| *known == selectors);
             u16::try_from(place.unwrap_or(usize::MAX)).unwrap_or(u16::MAX)
         };
         data_policies(gsa)
@@ -179,7 +168,6 @@ impl GroupPolicy {
     }
 }
 
-/// The data policies of a GSA.
 fn data_policies(gsa: &GroupSecurityAssociation) -> impl Iterator<Item = &DataSaPolicy> {
     gsa.policies.iter().filter_map(|policy| match policy {
         SaPolicy::Data(policy) => Some(policy),
@@ -204,15 +192,11 @@ pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16
         if names(after, old) || replaced.iter().any(|(known, _)| *known == old) {
             continue;
         }
+        let flow = &rule.selector;
         let successor = after
             .iter()
-            .filter(|other| {
-                rule.selector.source.overlaps(&other.selector.source)
-                    && rule
-                        .selector
-                        .destination
-                        .overlaps(&other.selector.destination)
-            })
+            .filter(|other| flow.source.overlaps(&other.selector.source))
+            .filter(|other| flow.destination.overlaps(&other.selector.destination))
             .filter_map(number)
             .find(|new| !names(before, *new) && replaced.iter().all(|(_, taken)| taken != new));
         replaced.extend(successor.map(|new| (old, new)));

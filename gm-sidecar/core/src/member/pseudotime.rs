@@ -22,7 +22,7 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 
 /// How wrong an estimate was, and with it every instant that was counted from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::member) enum Correction {
+pub(super) enum Correction {
     /// What it says comes later by this.
     Later(Duration),
     /// What it says comes earlier by this.
@@ -31,7 +31,7 @@ pub(in crate::member) enum Correction {
 
 impl Correction {
     /// Moves an instant that is still to come.
-    pub(in crate::member) fn apply(self, at: &mut Instant, now: Instant) {
+    pub(super) fn apply(self, at: &mut Instant, now: Instant) {
         if *at > now {
             *at = match self {
                 Self::Later(by) => *at + by,

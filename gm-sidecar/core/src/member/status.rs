@@ -1,167 +1,124 @@
-//! What a member shows of itself: plain data, times relative to the moment of asking, never a key.
+//! What a member shows of each group, as its control socket sends it: times relative to the moment of asking, never a key.
+//!
+//! Counts of packets and their senders are the packet path's: the process fills them in.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
 
 use crds::member_config::KeyProtocol;
+use serde::{Deserialize, Serialize};
 
-use super::event::FailureKind;
-use super::membership::Membership;
-use crate::data_plane::{AntiReplay, Direction};
-use crate::esp::{Algorithm, Spi};
-use crate::ip::Family;
-
-/// State of one membership.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MembershipStatus {
+/// State of one group.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct GroupReport {
+    #[serde(rename = "groupID")]
     pub group_id: u32,
     /// What the key servers speak.
+    #[serde(default)]
     pub protocol: KeyProtocol,
     /// Whether a key server has admitted us, and none has put us out since.
     pub registered: bool,
-    /// The key server of the last registration.
+    /// Key server of the last registration.
     pub key_server: Option<SocketAddr>,
     pub key_server_identity: Option<String>,
-    /// What we offer for registrations, the preferred one first.
+    /// What we offer for registrations, the preferred one first, as in `AES256GCM-SHA384-X25519MLKEM768`.
+    #[serde(default)]
     pub proposals: Vec<String>,
     /// What protected the last registration, if that was by G-IKEv2.
+    #[serde(default)]
     pub proposal: Option<String>,
-    /// Time since the last registration.
-    pub registered_for: Option<Duration>,
-    /// Time to the next registration that is foreseen.
-    pub next_registration: Option<Duration>,
+    pub registered_seconds: Option<f64>,
+    /// Seconds until the next registration that is foreseen.
+    pub next_registration_seconds: Option<f64>,
     /// Whether we encrypt what we send.
     pub sends_encrypted: bool,
+    #[serde(rename = "senderID")]
     pub sender_id: Option<u32>,
-    /// The group's pseudotime in milliseconds, as we estimate it.
-    pub pseudotime_ms: Option<u64>,
-    /// Revision of the group's policy.
+    pub pseudotime_milliseconds: Option<u64>,
     pub policy_revision: Option<u64>,
-    /// Time to the end of the newest Rekey SA.
-    pub rekey_sa_remaining: Option<Duration>,
-    /// Message ID of the last accepted rekey, and the time since.
-    pub last_rekey: Option<(u32, Duration)>,
-    /// TEKs, in order of use.
-    pub traffic_keys: Vec<TrafficKeyStatus>,
-    /// The merged access list's part of this group, as text.
-    pub rules: Vec<String>,
+    /// Seconds until the newest Rekey SA ends.
+    pub rekey_sa_remaining_seconds: Option<f64>,
+    /// Message ID of the last accepted rekey.
+    #[serde(rename = "lastRekeyMessageID")]
+    pub last_rekey_message_id: Option<u32>,
+    /// Seconds since the last accepted rekey.
+    pub last_rekey_seconds: Option<f64>,
     pub registrations: u64,
     pub failed_attempts: u64,
     /// The last failure since the last success.
     pub last_error: Option<String>,
     /// What kind of failure that was, as one CamelCase word.
-    pub last_failure: Option<&'static str>,
-    /// Why the member is not registered or has no keys, as one CamelCase word; `None` when all is well.
-    pub reason: Option<&'static str>,
+    #[serde(default)]
+    pub last_failure: Option<String>,
+    /// Why the member is not registered or has no keys, as one CamelCase word; absent when all is well.
+    #[serde(default)]
+    pub reason: Option<String>,
     pub rekeys_accepted: u64,
-    /// Exact copies of accepted rekeys.
+    /// Copies of accepted rekeys.
     pub rekeys_repeated: u64,
     /// Rekeys refused, by cause.
-    pub rekeys_refused: BTreeMap<&'static str, u64>,
+    pub rekeys_refused: BTreeMap<String, u64>,
+    /// The traffic keys (TEKs), in order of use.
+    pub traffic_keys: Vec<TrafficKeyReport>,
+    /// The group's access list, first match first.
+    pub rules: Vec<String>,
+    /// Whose packets were dropped last, the latest first.
+    #[serde(default)]
+    pub last_offenders: Vec<OffenderReport>,
 }
 
 /// State of one TEK.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TrafficKeyStatus {
-    pub spi: Spi,
-    /// The association it belongs to.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TrafficKeyReport {
+    pub spi: String,
+    /// Number of the security association.
     pub association: u16,
-    pub family: Family,
-    pub algorithm: Algorithm,
-    /// Which packets are refused as repeated or late.
-    pub anti_replay: AntiReplay,
-    /// Staged, in use, or only accepted.
+    /// 4 or 6.
+    pub ip_version: u8,
+    pub algorithm: String,
+    /// Largest accepted difference of pseudotimes; absent when packets carry none.
+    #[serde(default)]
+    pub time_window_milliseconds: Option<u64>,
     pub phase: KeyPhase,
-    /// Time until senders use it; zero when they may already.
-    pub activates_in: Duration,
-    /// Time until senders stop using it.
-    pub stops_in: Duration,
-    /// Time until nobody accepts it.
-    pub remaining: Duration,
+    /// Seconds until senders use it.
+    pub activates_in_seconds: f64,
+    /// Seconds until senders stop using it.
+    pub stops_in_seconds: f64,
+    /// Seconds until nobody accepts it.
+    pub remaining_seconds: f64,
+    pub sent_packets: u64,
+    /// Inner octets we sent with it.
+    pub sent_octets: u64,
+    pub received_packets: u64,
+    /// Inner octets we received with it.
+    pub received_octets: u64,
 }
 
 /// Where a TEK is in its life.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum KeyPhase {
     /// Accepted, not yet used for sending.
+    #[default]
     Staged,
     Active,
     /// Accepted, not used for sending any more.
     Retiring,
 }
 
-impl Membership {
-    /// The state at `now`.
-    pub fn status(&self, now: Instant) -> MembershipStatus {
-        let until = |at: Instant| at.saturating_duration_since(now);
-        let group = self.data_plane_group();
-        let registered = self.registered();
-        let statistics = self.statistics();
-        let traffic_keys = self.keys().times().into_iter().map(|key| TrafficKeyStatus {
-            spi: key.spi,
-            association: key.association,
-            family: key.family,
-            algorithm: key.algorithm,
-            anti_replay: key.anti_replay,
-            phase: if now < key.activate_at {
-                KeyPhase::Staged
-            } else if now < key.stop_sending_at {
-                KeyPhase::Active
-            } else {
-                KeyPhase::Retiring
-            },
-            activates_in: until(key.activate_at),
-            stops_in: until(key.stop_sending_at),
-            remaining: until(key.delete_at),
-        });
-        MembershipStatus {
-            group_id: self.group_id(),
-            protocol: self.settings().protocol.kind(),
-            registered: self.is_registered() && !self.is_excluded(),
-            key_server: registered.map(|facts| facts.key_server),
-            key_server_identity: registered.map(|facts| facts.identity.to_string()),
-            proposals: self.settings().offered(),
-            proposal: registered.and_then(|facts| facts.proposal.clone()),
-            registered_for: registered.map(|facts| now.saturating_duration_since(facts.at)),
-            next_registration: self.next_registration().map(until),
-            sends_encrypted: group.direction == Direction::Both,
-            sender_id: self.keys().sender_ids().first().map(|sender| sender.0),
-            pseudotime_ms: group.pseudotime.map(|time| time.milliseconds_at(now)),
-            policy_revision: self.policy().revision,
-            rekey_sa_remaining: self.receiver_expires().map(until),
-            last_rekey: statistics
-                .last_rekey
-                .map(|rekey| (rekey.message_id, now.saturating_duration_since(rekey.at))),
-            traffic_keys: traffic_keys.collect(),
-            rules: group
-                .rules
-                .iter()
-                .map(|rule| format!("{:?} {}", rule.action, rule.selector))
-                .collect(),
-            registrations: statistics.registrations,
-            failed_attempts: statistics.failed_attempts,
-            last_error: statistics.last_error.clone(),
-            last_failure: statistics.last_failure.map(FailureKind::label),
-            reason: self.reason(),
-            rekeys_accepted: statistics.rekeys_accepted,
-            rekeys_repeated: statistics.rekeys_repeated,
-            rekeys_refused: statistics.rekeys_refused.clone(),
-        }
-    }
-
-    /// Why the member is not registered or has no keys.
-    fn reason(&self) -> Option<&'static str> {
-        let admitted = self.is_registered() && !self.is_excluded();
-        if admitted && self.has_keys() {
-            return None;
-        }
-        let failure = self.statistics().last_failure.map(FailureKind::label);
-        let otherwise = if admitted {
-            "KeysExpired"
-        } else {
-            "Registering"
-        };
-        Some(failure.unwrap_or(otherwise))
-    }
+/// A source of packets that were dropped because they were repeated, outside the time window, or unencrypted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct OffenderReport {
+    pub source: String,
+    /// The Sender-ID of the last of them; unencrypted packets have none.
+    #[serde(rename = "senderID")]
+    pub sender_id: Option<u32>,
+    /// What was wrong: `too_old`, `too_new`, `replayed` or `clear`.
+    pub reason: String,
+    /// How many there were.
+    pub packets: u64,
+    pub last_seen_seconds: u64,
 }

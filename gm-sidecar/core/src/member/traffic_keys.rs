@@ -19,9 +19,9 @@ pub(super) use self::candidate::{Candidate, Delays, UnusablePolicy, soft_limit};
 pub(super) use self::senders::Senders;
 
 use super::pseudotime::Correction;
+use super::status::{KeyPhase, TrafficKeyReport};
 use crate::data_plane::{AntiReplay, SecurityAssociation};
-use crate::esp::Encapsulation;
-use crate::esp::{Algorithm, KeyMaterial, Numbers, Spi};
+use crate::esp::{Algorithm, Encapsulation, KeyMaterial, Numbers, Spi};
 use crate::ip::Family;
 
 /// SPIs remembered after their keys are gone.
@@ -34,7 +34,7 @@ const MOST_PACKETS: u64 = 1 << 32;
 const REKEY_TIME: Duration = Duration::from_secs(2);
 
 /// What may be sealed with one TEK.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct Volume {
     /// Inner octets; none for no limit.
     limit: Option<u64>,
@@ -87,24 +87,6 @@ struct TrafficKey {
     delete_at: Instant,
 }
 
-/// A TEK as status shows it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct KeyTimes {
-    pub spi: Spi,
-    /// The association it belongs to.
-    pub association: u16,
-    pub family: Family,
-    pub algorithm: Algorithm,
-    /// Which packets are refused as repeated or late.
-    pub anti_replay: AntiReplay,
-    /// Senders use it from here on.
-    pub activate_at: Instant,
-    /// Senders do not use it any more from here on.
-    pub stop_sending_at: Instant,
-    /// Nobody accepts it any more from here on.
-    pub delete_at: Instant,
-}
-
 /// All TEKs of one group.
 #[derive(Default)]
 pub(super) struct TrafficKeys {
@@ -116,6 +98,20 @@ pub(super) struct TrafficKeys {
 }
 
 impl TrafficKey {
+    /// Keys with the same one follow each other.
+    fn lineage(&self) -> (u16, Family) {
+        (self.association, self.family)
+    }
+
+    fn is_active(&self, now: Instant) -> bool {
+        self.sends_from() <= now && now < self.stop_sending_at
+    }
+
+    /// Ends it at `at`, unless it was deleted for an earlier time.
+    fn delete(&mut self, at: Instant) {
+        self.deleted = Some(self.deleted.map_or(at, |earlier| earlier.min(at)));
+    }
+
     /// From when on we send with it.
     fn sends_from(&self) -> Instant {
         self.ahead
@@ -140,16 +136,11 @@ impl TrafficKeys {
     pub(super) fn has_left(&self, candidate: &Candidate, now: Instant) -> bool {
         let Candidate(old) = candidate;
         let succeeds = |key: &TrafficKey| {
-            old.replaceable
-                && key.association == old.association
-                && key.family == old.family
-                && key.sends_from() <= now
-                && now < key.stop_sending_at
+            old.replaceable && key.lineage() == old.lineage() && key.is_active(now)
         };
         self.remembers(old.spi) && !self.contains(old.spi) && self.keys.iter().any(succeeds)
     }
 
-    /// Whether an SA has this SPI.
     pub(super) fn contains(&self, spi: Spi) -> bool {
         self.keys.iter().any(|key| key.spi == spi)
     }
@@ -194,14 +185,14 @@ impl TrafficKeys {
     /// Deletes one SA at `at`, unless it ends before.
     pub(super) fn delete(&mut self, spi: Spi, at: Instant) {
         for key in self.keys.iter_mut().filter(|key| key.spi == spi) {
-            key.deleted = Some(key.deleted.map_or(at, |earlier| earlier.min(at)));
+            key.delete(at);
         }
     }
 
     /// Deletes every SA but those in `kept` at `at`.
     pub(super) fn delete_others(&mut self, kept: &[Spi], at: Instant) {
         for key in self.keys.iter_mut().filter(|key| !kept.contains(&key.spi)) {
-            key.deleted = Some(key.deleted.map_or(at, |earlier| earlier.min(at)));
+            key.delete(at);
         }
     }
 
@@ -219,11 +210,8 @@ impl TrafficKeys {
             if named.iter().any(|new| new.spi() == key.spi) {
                 continue;
             }
-            let follows = |new: &&Candidate| {
-                new.0.association == key.association && new.0.family == key.family
-            };
-            let first = named.iter().filter(follows).map(|new| new.0.activate_at);
-            let first = first.min();
+            let following = named.iter().filter(|new| new.0.lineage() == key.lineage());
+            let first = following.map(Candidate::activate_at).min();
             let goes_on = match first {
                 Some(first) => first > now && key.sends_from() < first,
                 None => key.sends_from() <= now,
@@ -232,7 +220,7 @@ impl TrafficKeys {
                 key.retired = Some(now);
             }
             let over = grace.map_or(now, |grace| first.map_or(now, |at| at.max(now)) + grace);
-            key.deleted = Some(key.deleted.map_or(over, |earlier| earlier.min(over)));
+            key.delete(over);
         }
     }
 
@@ -260,21 +248,14 @@ impl TrafficKeys {
     /// Works out who follows whom. Call after every change.
     pub(super) fn settle(&mut self, deactivation_delay: Option<Duration>) {
         // Of keys that came together, without times of their own to begin, the one that lives longest is the newest.
-        self.keys.sort_by_key(|key| {
-            (
-                key.association,
-                key.family,
-                key.activate_at,
-                key.expires,
-                key.spi,
-            )
-        });
+        self.keys
+            .sort_by_key(|key| (key.lineage(), key.activate_at, key.expires, key.spi));
         for index in 0..self.keys.len() {
             let (head, tail) = self.keys.split_at_mut(index + 1);
             let Some(key) = head.last_mut() else { continue };
             let successor = tail
                 .iter()
-                .take_while(|next| next.association == key.association && next.family == key.family)
+                .take_while(|next| next.lineage() == key.lineage())
                 .find(|next| next.will_be_used())
                 .map(|next| (next.activate_at, next.sends_from()));
             let mut stop = key.expires;
@@ -337,7 +318,7 @@ impl TrafficKeys {
     pub(super) fn in_use_since(&self, association: u16, family: Family) -> Option<Instant> {
         self.keys
             .iter()
-            .filter(|key| key.association == association && key.family == family)
+            .filter(|key| key.lineage() == (association, family))
             .filter(|key| key.sends_from() < key.stop_sending_at)
             .map(TrafficKey::sends_from)
             .min()
@@ -346,46 +327,45 @@ impl TrafficKeys {
     /// When a registration is due because some association's last key has no successor.
     pub(super) fn soft_expiry(&self) -> Option<Instant> {
         let is_last = |key: &&TrafficKey| {
-            !self.keys.iter().any(|other| {
-                other.association == key.association
-                    && other.family == key.family
-                    && other.expires > key.expires
-            })
+            let mut others = self.keys.iter();
+            !others.any(|other| other.lineage() == key.lineage() && other.expires > key.expires)
         };
-        self.keys
-            .iter()
-            .filter(is_last)
-            .filter_map(|key| key.soft)
-            .min()
+        let last = self.keys.iter().filter(is_last);
+        last.filter_map(|key| key.soft).min()
     }
 
     /// Whether a key can be used for sending at `now`.
     pub(super) fn has_active(&self, now: Instant) -> bool {
-        self.keys
-            .iter()
-            .any(|key| key.sends_from() <= now && now < key.stop_sending_at)
+        self.keys.iter().any(|key| key.is_active(now))
     }
 
-    /// Whether there is no key at all.
     pub(super) fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    /// Times of every key, for status.
-    pub(super) fn times(&self) -> Vec<KeyTimes> {
-        self.keys
-            .iter()
-            .map(|key| KeyTimes {
-                spi: key.spi,
-                association: key.association,
-                family: key.family,
-                algorithm: key.algorithm,
-                anti_replay: key.anti_replay,
-                activate_at: key.sends_from(),
-                stop_sending_at: key.stop_sending_at,
-                delete_at: key.delete_at,
-            })
-            .collect()
+    /// The state of every key at `now`.
+    pub(super) fn status(&self, now: Instant) -> Vec<TrafficKeyReport> {
+        let until = |at: Instant| at.saturating_duration_since(now).as_secs_f64();
+        let milliseconds = |window: Duration| u64::try_from(window.as_millis()).ok();
+        let status = |key: &TrafficKey| TrafficKeyReport {
+            spi: key.spi.to_string(),
+            association: key.association,
+            ip_version: if key.family == Family::V4 { 4 } else { 6 },
+            algorithm: format!("{:?}", key.algorithm),
+            time_window_milliseconds: key.anti_replay.time_window.and_then(milliseconds),
+            phase: if now < key.sends_from() {
+                KeyPhase::Staged
+            } else if now < key.stop_sending_at {
+                KeyPhase::Active
+            } else {
+                KeyPhase::Retiring
+            },
+            activates_in_seconds: until(key.sends_from()),
+            stops_in_seconds: until(key.stop_sending_at),
+            remaining_seconds: until(key.delete_at),
+            ..TrafficKeyReport::default()
+        };
+        self.keys.iter().map(status).collect()
     }
 
     /// The SAs as the packet path wants them. Where senders cannot be told apart, the window per sender is off.

@@ -33,7 +33,6 @@ pub enum Origin {
 /// One entry of the merged list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlanEntry {
-    /// Local or the group's.
     pub origin: Origin,
     pub treatment: Treatment,
     pub selector: Selector,

@@ -149,7 +149,7 @@ fn it_registers_before_its_kek_ends_and_when_that_is_deleted() {
     world.refusal = Some(NotifyType::AUTHENTICATION_FAILED);
     world.deliver(server_address(0), &deletion);
     world.run(6);
-    assert_eq!(world.status().reason, Some("NotAuthorized"));
+    assert_eq!(world.status().reason.as_deref(), Some("NotAuthorized"));
     assert!(world.sealing().is_empty() && world.protects(FIRST));
     (world.refusal, world.policy) = (None, group::policy());
     world.run(30);
@@ -246,7 +246,10 @@ fn what_is_ordered_in_a_way_that_we_lack_is_held_back_also_by_a_member_that_fail
             world.policy.teks.push(tek.clone());
             world.run(1);
             let status = world.status();
-            assert_eq!((status.reason, world.granted), (Some("PolicyUnusable"), 0));
+            assert_eq!(
+                (status.reason.as_deref(), world.granted),
+                (Some("PolicyUnusable"), 0)
+            );
             assert!(
                 status.last_error.expect("a cause").contains(words),
                 "{words}"

@@ -213,8 +213,11 @@ fn an_excluded_member_registers_again_after_a_random_delay_and_keeps_policy() {
     world.deliver_rekey(&datagrams);
     assert!(world.has_event(|event| *event == MemberEventKind::Excluded));
     assert!(world.member.memberships()[0].is_excluded() && !world.status().registered);
-    let due = world.status().next_registration.expect("registers again");
-    assert!(due <= seconds(3), "{due:?}");
+    let due = world
+        .status()
+        .next_registration_seconds
+        .expect("registers again");
+    assert!(due <= 3.0, "{due:?}");
     assert!(sa(&world, 0x1700).delete_at <= excluded_at + seconds(3));
     assert!(!world.member.traffic_plan().closed);
     // The key server starts again with a new Rekey SA and key.
@@ -239,7 +242,7 @@ fn who_is_refused_says_so_and_may_still_receive_with_the_keys_it_has() {
     assert!(world.member.take_changed(), "whoever watches is told");
     let status = world.status();
     assert_eq!(
-        (status.registered, status.reason),
+        (status.registered, status.reason.as_deref()),
         (false, Some("NotAuthorized"))
     );
     assert_eq!(world.spis(), [0x1700]);
@@ -367,8 +370,8 @@ fn a_rekey_with_a_cipher_that_we_lack_leads_to_a_registration_and_changes_no_key
     assert!(
         world
             .status()
-            .next_registration
-            .is_some_and(|wait| wait <= seconds(3))
+            .next_registration_seconds
+            .is_some_and(|wait| wait <= 3.0)
     );
 }
 

@@ -18,7 +18,7 @@ fn of_key_server(world: &World) -> u64 {
 }
 
 fn of_member(world: &World) -> u64 {
-    world.status().pseudotime_ms.expect("registered")
+    world.status().pseudotime_milliseconds.expect("registered")
 }
 
 // GET VPN row 39
@@ -83,8 +83,8 @@ fn a_rekey_sets_a_clock_right_that_is_five_seconds_fast_or_slow() {
         world.run_for(Duration::from_millis(100));
         assert!(error_ms(&world) < 100, "fast: {fast}");
         // What the message says of times is right as well.
-        let staged = world.status().traffic_keys[1].activates_in;
-        assert!(staged.abs_diff(seconds(30)) < seconds(1), "{staged:?}");
+        let staged = world.status().traffic_keys[1].activates_in_seconds;
+        assert!((staged - 30.0).abs() < 1.0, "{staged:?}");
     }
 }
 
@@ -188,9 +188,16 @@ fn each_security_association_has_its_own_protection_against_replays() {
     world.groups[0].add_tek(0x2000, now, seconds(3600));
     world.groups[0].teks[1].association = 2;
     world.run_until_registered();
+    let shown = world.status().traffic_keys;
+    let shown: Vec<_> = shown
+        .iter()
+        .map(|key| (key.association, key.time_window_milliseconds))
+        .collect();
+    assert_eq!(shown, [(1, Some(5_000)), (2, None)]);
     let listed: Vec<_> = world
-        .status()
-        .traffic_keys
+        .member
+        .data_plane(None)
+        .associations
         .iter()
         .map(|key| (key.association, key.anti_replay))
         .collect();

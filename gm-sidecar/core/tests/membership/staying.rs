@@ -70,7 +70,7 @@ fn a_sender_without_a_sender_id_leaves_a_new_sa_alone_and_registers_again() {
     assert_eq!(world.spis(), [0x1700, 0x2000]);
     assert_eq!(world.status().registrations, 1);
     assert_eq!(
-        world.status().next_registration.map(|at| at > seconds(60)),
+        world.status().next_registration_seconds.map(|at| at > 60.0),
         Some(true)
     );
 }
@@ -133,7 +133,7 @@ fn without_a_rekey_sa_the_member_notices_that_its_key_server_is_gone() {
             ..
         }
     )));
-    assert!(world.status().rekey_sa_remaining.is_none() && world.spis() == [0x1700]);
+    assert!(world.status().rekey_sa_remaining_seconds.is_none() && world.spis() == [0x1700]);
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_key_server_without_a_rekey_sa_is_taken_only_if_it_missed_no_change_of_the_g
         world.run_for(seconds(1));
         let status = world.status();
         assert_eq!(status.registrations, 2 - u64::from(missed));
-        assert_eq!(status.rekey_sa_remaining.is_some(), missed);
+        assert_eq!(status.rekey_sa_remaining_seconds.is_some(), missed);
         assert_eq!(world.spis(), [0x1700, 0x2000], "no key is lost");
     }
 }

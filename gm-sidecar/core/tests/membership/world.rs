@@ -15,7 +15,7 @@ use gikev2::responder::{self, Refusal, Responder};
 use gikev2::wire::{IdType, Identification, NotifyType, Proposal};
 use gikev2::{Entropy, Secret, Transmit};
 use gm_core::member::{
-    GroupMember, GroupSettings, MemberEvent, MemberEventKind, MembershipStatus, Protocol, Timing,
+    GroupMember, GroupReport, GroupSettings, MemberEvent, MemberEventKind, Protocol, Timing,
 };
 use gm_core::sad::Queues;
 
@@ -248,7 +248,7 @@ impl World {
     }
 
     /// State of the first group.
-    pub(crate) fn status(&self) -> MembershipStatus {
+    pub(crate) fn status(&self) -> GroupReport {
         self.member.status(self.now).remove(0)
     }
 

@@ -58,24 +58,24 @@ fn a_flow_out_of_clear_traffic_is_encrypted_from_the_change_on_and_accepted_both
     let mut list = changing(&before, &next, now);
     let kept = line("10.1.0.0/16", true, true);
     assert_eq!(list.rules(), before);
-    assert_eq!(list.other().as_deref(), Some(&next[..]));
+    assert_eq!(list.other.as_deref(), Some(&next[..]));
     assert_eq!(plan(&list), std::slice::from_ref(&kept));
-    assert_eq!(list.unnamed(), [selector("10.2.0.0/16")]);
+    assert_eq!(list.unnamed, [selector("10.2.0.0/16")]);
 
-    let change = list.due().expect("a change to come");
+    let change = list.due.expect("a change to come");
     assert_eq!(change, now + DELAY);
     list.settle(&next, change, |_, _| Some(now));
     assert_eq!(list.rules(), next);
-    assert_eq!(list.other().as_deref(), Some(&before[..]));
+    assert_eq!(list.other.as_deref(), Some(&before[..]));
     assert_eq!(
         plan(&list),
         [kept.clone(), line("10.2.0.0/16", true, false)]
     );
 
-    let end = list.due().expect("an end");
+    let end = list.due.expect("an end");
     list.settle(&next, end, |_, _| Some(now));
     assert_eq!(plan(&list), [kept, line("10.2.0.0/16", true, true)]);
-    assert_eq!((list.due(), list.other()), (None, None));
+    assert_eq!((list.due, list.other.as_ref()), (None, None));
 }
 
 #[test]
@@ -126,11 +126,11 @@ fn a_change_that_was_counted_from_a_wrong_time_is_moved_unless_it_has_begun() {
     let mut list = changing(&[permit("10.0.0.0/8", 1)], &next, now);
     list.correct(Correction::Later(DELAY), now);
     list.settle(&next, now, |_, _| Some(now));
-    assert_eq!(list.due(), Some(now + DELAY * 2));
+    assert_eq!(list.due, Some(now + DELAY * 2));
     let change = now + DELAY * 2;
     list.correct(Correction::Later(DELAY), change);
     list.settle(&next, change, |_, _| Some(now));
-    assert_eq!(list.due(), Some(change + STRAGGLERS));
+    assert_eq!(list.due, Some(change + STRAGGLERS));
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn a_list_waits_for_the_keys_of_its_associations_but_not_for_ever() {
     ] {
         let mut list = changing(&[permit("10.1.0.0/16", 1)], &next, now);
         list.settle(&next, now, |_, _| Some(first_use));
-        assert_eq!(list.due(), Some(change));
+        assert_eq!(list.due, Some(change));
     }
 }
 
@@ -166,6 +166,6 @@ fn a_change_with_too_many_parts_takes_effect_at_once() {
     let next: Vec<Rule> = denies.chain([everything(0)]).collect();
     let list = changing(&before, &next, now);
     assert_eq!(list.rules().len(), next.len());
-    assert_eq!((list.due(), list.other()), (None, None));
+    assert_eq!((list.due, list.other.as_ref()), (None, None));
     assert_eq!(plan(&list).len(), next.len());
 }

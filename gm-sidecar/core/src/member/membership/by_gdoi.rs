@@ -238,7 +238,7 @@ impl Membership {
         *stated = stated.or(seconds(activation));
         let stated = &mut group_wide.deactivation_delay_seconds;
         *stated = stated.or(deactivation.and_then(seconds));
-        if group_wide.direction == Some(Direction::ReceiveOnly) && !self.policy.is_receive_only() {
+        if group_wide.direction == Some(Direction::ReceiveOnly) && !self.policy.receive_only {
             // It may not hold for other flows, which would then leave unencrypted. A registration names them all.
             group_wide.direction = None;
             self.register_soon(now, RegistrationReason::UnusableRekey, entropy);

@@ -15,7 +15,7 @@ impl Membership {
         if before == self.policy.rules {
             return false;
         }
-        if !self.policy.is_listed() {
+        if !self.policy.listed {
             // Each SA protects what its own selectors name, and that never goes unencrypted for want of a key in use.
             if self.registered.is_some() {
                 self.list.take_over_at_once(at);
@@ -38,9 +38,9 @@ impl Membership {
             return;
         };
         let before = self.policy.rules.clone();
-        let only_received = self.policy.is_receive_only();
+        let only_received = self.policy.receive_only;
         self.policy.hold_back(refused);
-        if self.follow_list(now, &before) || only_received != self.policy.is_receive_only() {
+        if self.follow_list(now, &before) || only_received != self.policy.receive_only {
             self.settle(now);
         }
     }

@@ -6,41 +6,26 @@ use std::time::Instant;
 
 use gikev2::Entropy;
 
-use super::Membership;
+use super::{Membership, Registered};
 use crate::member::event::RegistrationReason;
 
 /// How many looks in a row must find the same other address: while an interface is down for a moment, the way may lead
 /// through another one.
 const LOOKS: u8 = 2;
 
-/// The address we registered with, and what was found since.
-#[derive(Debug, Clone)]
-pub(super) struct OwnAddress {
-    registered: IpAddr,
-    /// Another address, and how many looks in a row found it.
-    other: Option<(IpAddr, u8)>,
-}
-
-impl OwnAddress {
-    pub(super) fn new(registered: IpAddr) -> Self {
-        Self {
-            registered,
-            other: None,
-        }
-    }
-
+impl Registered {
     /// Takes in what a look found. Answers once for each other address that it has become ours: an attempt to register that
     /// fails is repeated anyway.
-    fn has_become(&mut self, found: IpAddr) -> bool {
-        if found == self.registered {
-            self.other = None;
+    fn has_moved(&mut self, found: IpAddr) -> bool {
+        if found == self.local.ip() {
+            self.other_address = None;
             return false;
         }
-        let looks = match self.other {
+        let looks = match self.other_address {
             Some((known, looks)) if known == found => looks.saturating_add(1),
             _ => 1,
         };
-        self.other = Some((found, looks));
+        self.other_address = Some((found, looks));
         looks == LOOKS
     }
 }
@@ -59,7 +44,7 @@ impl Membership {
             return;
         }
         let registered = self.registered.as_mut();
-        if registered.is_some_and(|registered| registered.own_address.has_become(found)) {
+        if registered.is_some_and(|registered| registered.has_moved(found)) {
             // It is tied to the old address, and would take the registration there.
             self.session = None;
             self.register_soon(now, RegistrationReason::AddressChanged, entropy);

@@ -5,19 +5,12 @@ use std::time::{Duration, Instant};
 
 use gikev2::Entropy;
 
-use super::own_address::OwnAddress;
 use super::protocol::Registration;
 use super::{Membership, Registered};
 use crate::esp::SenderId;
 use crate::member::event::{FailureKind, MemberEventKind, RegistrationReason};
 use crate::member::policy::GroupPolicy;
-use crate::member::traffic_keys::{Candidate, Delays, Senders, UnusablePolicy, soft_limit};
-
-/// A registration that was checked completely and can be installed without failing.
-struct Accepted {
-    policy: GroupPolicy,
-    candidates: Vec<Candidate>,
-}
+use crate::member::traffic_keys::{Candidate, Delays, Senders, UnusablePolicy};
 
 impl Membership {
     /// Puts a registration in force. Policy and keys stay as they are when it is outdated or cannot be used here.
@@ -29,7 +22,7 @@ impl Membership {
         mut registration: Registration,
         entropy: &mut dyn Entropy,
     ) {
-        let accepted = match self.check_registration(now, &registration, entropy) {
+        let (policy, candidates) = match self.check_registration(now, &registration, entropy) {
             Ok(accepted) => accepted,
             Err(error) => {
                 self.hold_back(now, Some(registration.gsa()));
@@ -46,7 +39,7 @@ impl Membership {
             Some(_) if rekey_sa => (behind && self.rekey_position() != self.asked_at)
                 .then_some("a rekey has overtaken the key server's answer"),
             // A key server that has lost the others gives keys and no Rekey SA, and does not know what changed since.
-            Some(_) if self.keys.outdate(&accepted.candidates) => {
+            Some(_) if self.keys.outdate(&candidates) => {
                 Some("the key server has missed changes of the group")
             }
             _ => None,
@@ -60,23 +53,19 @@ impl Membership {
             self.hold_back(now, Some(registration.gsa()));
             return self.refuse_policy(now, key_server, cause, entropy);
         }
-        let traffic_keys = accepted.candidates.len();
-        let rules = std::mem::replace(&mut self.policy, accepted.policy).rules;
+        let traffic_keys = candidates.len();
+        let rules = std::mem::replace(&mut self.policy, policy).rules;
         self.follow_list(now, &rules);
         let grace = self.policy.deactivation_delay.unwrap_or_default();
         let grace = (!std::mem::take(&mut self.made_anew)).then_some(grace);
-        self.keys.retire_others(&accepted.candidates, now, grace);
+        self.keys.retire_others(&candidates, now, grace);
+        let ids = registration.sender_ids().iter().copied();
         let senders = Senders {
-            ids: registration
-                .sender_ids()
-                .iter()
-                .copied()
-                .map(SenderId)
-                .collect(),
+            ids: ids.map(SenderId).collect(),
             bits: self.policy.sender_id_bits,
         };
-        self.keys.grant(senders, &accepted.candidates);
-        for candidate in accepted.candidates {
+        self.keys.grant(senders, &candidates);
+        for candidate in candidates {
             self.keys.install(candidate, now);
         }
         let group_wide = registration.gsa().group_wide.as_ref();
@@ -86,14 +75,12 @@ impl Membership {
         let telling = std::mem::take(&mut self.telling);
         self.keys.told(&telling);
         self.note_rekey_group(registration.gsa());
-        self.rekey_soft = self
-            .receiver_expires()
-            .and_then(|expires| soft_limit(now, expires, Duration::ZERO, entropy));
+        self.note_rekey_sa(now, entropy);
         self.excluded = false;
         self.registered = Some(Registered {
             key_server,
             local,
-            own_address: OwnAddress::new(local.ip()),
+            other_address: None,
             identity: registration.peer().clone(),
             proposal: registration.proposal(),
             at: now,
@@ -117,12 +104,13 @@ impl Membership {
         });
     }
 
+    /// What it brings, in a form that can be installed without failing.
     fn check_registration(
         &self,
         now: Instant,
         registration: &Registration,
         entropy: &mut dyn Entropy,
-    ) -> Result<Accepted, UnusablePolicy> {
+    ) -> Result<(GroupPolicy, Vec<Candidate>), UnusablePolicy> {
         let policy = self.policy.restated(registration.gsa());
         if let Some(bits) = policy.sender_id_bits {
             let too_big = |id: &&u32| bits < 32 && u64::from(**id) >= 1_u64 << bits;
@@ -130,24 +118,18 @@ impl Membership {
                 return Err(UnusablePolicy::SenderId { sender_id, bits });
             }
         }
+        let delays = Delays {
+            // Without a stated delay the SAs of a registration are those in use.
+            activation: Duration::ZERO,
+            deactivation: policy.deactivation_delay.unwrap_or_default(),
+        };
         let mut candidates = Vec::new();
         for (association, data) in policy.associations(registration.gsa()) {
             let secret = registration.key(data.spi);
-            let delays = Delays {
-                // Without a stated delay the SAs of a registration are those in use.
-                activation: Duration::ZERO,
-                deactivation: policy.deactivation_delay.unwrap_or_default(),
-            };
-            candidates.push(Candidate::new(
-                association,
-                data,
-                secret,
-                now,
-                delays,
-                entropy,
-            )?);
+            let candidate = Candidate::new(association, data, secret, now, delays, entropy)?;
+            candidates.push(candidate);
         }
-        Ok(Accepted { policy, candidates })
+        Ok((policy, candidates))
     }
 
     /// Tells the key server that its policy cannot be used here (RFC 9838 §2.3.2) and tries again

@@ -4,21 +4,21 @@ use std::fmt::Display;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use gikev2::exchange::datagram::{with_marker, without_marker};
+use gikev2::exchange::datagram::without_marker;
 use gikev2::exchange::delivery::Deletes;
 use gikev2::initiator::InbandRekey;
 use gikev2::rekey::RekeyError;
-use gikev2::rekey::receiver::{Accepted, Received};
+use gikev2::rekey::receiver::Received;
 use gikev2::wire::GroupSecurityAssociation;
-use gikev2::{Entropy, Secret, Transmit};
+use gikev2::{Entropy, Secret};
 
+use super::Membership;
 use super::protocol::Receiver;
-use super::{LastRekey, Membership};
 use crate::data_plane::Direction;
 use crate::esp::Spi;
 use crate::member::event::{MemberEventKind, RegistrationReason};
 use crate::member::pseudotime;
-use crate::member::traffic_keys::{Candidate, Delays, UnusablePolicy, soft_limit};
+use crate::member::traffic_keys::{Candidate, Delays, UnusablePolicy};
 
 /// Within this time a new SA takes over from the ones that the same message deletes: the longest activation delay a
 /// group may have. One that begins later follows them on schedule.
@@ -65,11 +65,7 @@ impl Membership {
             None => None,
         };
         if let Some(message) = acknowledgement {
-            self.transmits.push_back(Transmit {
-                local,
-                remote,
-                payload: with_marker(local, remote, message),
-            });
+            self.send(local, remote, message);
         }
     }
 
@@ -90,24 +86,15 @@ impl Membership {
         let mut doubtful = false;
         let acknowledgement = match receiver.handle_at(now, pseudotime_ms, message) {
             Ok(Received::Accepted(accepted)) => {
-                let Accepted {
-                    message_id,
-                    gsa,
-                    data,
-                    new_rekey,
-                    deletes,
-                    acknowledgement,
-                    ..
-                } = *accepted;
                 let update = Update {
-                    message_id,
-                    gsa,
-                    data,
-                    new_rekey_sa: new_rekey.is_some(),
-                    deletes,
+                    message_id: accepted.message_id,
+                    gsa: accepted.gsa,
+                    data: accepted.data,
+                    new_rekey_sa: accepted.new_rekey.is_some(),
+                    deletes: accepted.deletes,
                 };
                 doubtful = pseudotime::is_doubtful(self.apply(now, update, entropy));
-                acknowledgement
+                accepted.acknowledgement
             }
             Ok(Received::Duplicate { acknowledgement }) => {
                 self.note_repeated_rekey();
@@ -152,22 +139,11 @@ impl Membership {
                 };
                 self.apply(now, update, entropy);
             }
-            Err(error) => self.handle_unusable_inband(now, &error, entropy),
+            Err(RekeyError::Setup(rule)) => {
+                self.handle_refused_rekey(now, &RekeyError::Content(rule), entropy);
+            }
+            Err(error) => self.handle_refused_rekey(now, &error, entropy),
         }
-    }
-
-    /// The key server sent something over the IKE SA that cannot be used: nothing changed.
-    pub(super) fn handle_unusable_inband(
-        &mut self,
-        now: Instant,
-        error: &RekeyError,
-        entropy: &mut dyn Entropy,
-    ) {
-        let error = match error {
-            RekeyError::Setup(rule) => &RekeyError::Content(rule),
-            other => other,
-        };
-        self.handle_refused_rekey(now, error, entropy);
     }
 
     /// Puts an authentic message in force. Answers how old it was, as far as we know.
@@ -197,6 +173,10 @@ impl Membership {
             }
             self.note_rekey_group(gsa);
             let must_send = self.policy.direction(self.settings.direction) == Direction::Both;
+            let delays = Delays {
+                activation: self.policy.activation_delay,
+                deactivation: self.policy.deactivation_delay.unwrap_or_default(),
+            };
             for (association, data) in self.policy.associations(gsa) {
                 if must_send && self.keys.sender_ids().is_empty() {
                     // All our ciphers are counter-mode: with one, a sender that has no Sender-ID to send with must
@@ -205,18 +185,8 @@ impl Membership {
                     continue;
                 }
                 let secret = accepted.data.iter().find(|(spi, _)| *spi == data.spi);
-                let candidate = Candidate::new(
-                    association,
-                    data,
-                    secret.map(|(_, secret)| secret),
-                    receipt,
-                    Delays {
-                        activation: self.policy.activation_delay,
-                        deactivation: self.policy.deactivation_delay.unwrap_or_default(),
-                    },
-                    entropy,
-                );
-                match candidate {
+                let secret = secret.map(|(_, secret)| secret);
+                match Candidate::new(association, data, secret, receipt, delays, entropy) {
                     // The key server's time was behind: this member went over to the next key before.
                     Ok(candidate) if self.keys.has_left(&candidate, now) => {}
                     Ok(candidate) if !self.keys.contradicts(&candidate) => {
@@ -240,16 +210,13 @@ impl Membership {
         }
         let gone = now.checked_sub(age).unwrap_or(now) + replaced_after;
         if accepted.deletes.all_data {
-            let kept: Vec<Spi> = installed.clone();
-            self.keys.delete_others(&kept, gone);
+            self.keys.delete_others(&installed, gone);
         }
         for spi in &accepted.deletes.data {
             self.keys.delete(Spi(spi.0), gone);
         }
         if accepted.new_rekey_sa {
-            self.rekey_soft = self
-                .receiver_expires()
-                .and_then(|expires| soft_limit(now, expires, Duration::ZERO, entropy));
+            self.note_rekey_sa(now, entropy);
         }
         if lacks_sender_id {
             self.request_registration(now, RegistrationReason::UnusableRekey, Duration::ZERO);
@@ -257,15 +224,13 @@ impl Membership {
         if accepted.deletes.excluded && accepted.deletes.all_data {
             self.handle_exclusion(now, entropy);
         } else if accepted.deletes.excluded {
-            self.handle_new_epoch(now, entropy);
+            // Everybody is to register again, and nobody's keys end by that: they go on until those of the new epoch are in use.
+            self.register_soon(now, RegistrationReason::NewEpoch, entropy);
         }
         self.settle(now);
         self.unknown_spi.interval = self.settings.timing.unknown_spi_interval;
         self.statistics.rekeys_accepted = self.statistics.rekeys_accepted.saturating_add(1);
-        self.statistics.last_rekey = Some(LastRekey {
-            message_id: accepted.message_id,
-            at: now,
-        });
+        self.statistics.last_rekey = Some((accepted.message_id, now));
         self.events.push_back(MemberEventKind::RekeyAccepted {
             message_id: accepted.message_id,
             traffic_keys: installed,
@@ -281,13 +246,14 @@ impl Membership {
     }
 
     pub(super) fn note_refused_rekey(&mut self, label: &'static str, cause: String) {
-        let count = self.statistics.rekeys_refused.entry(label).or_default();
+        let refused = &mut self.statistics.rekeys_refused;
+        let count = refused.entry(label.to_owned()).or_default();
         *count = count.saturating_add(1);
         self.events
             .push_back(MemberEventKind::RekeyRefused { label, cause });
     }
 
-    fn handle_refused_rekey(
+    pub(super) fn handle_refused_rekey(
         &mut self,
         now: Instant,
         error: &RekeyError,
@@ -317,11 +283,6 @@ impl Membership {
         self.events.push_back(MemberEventKind::Excluded);
         self.note_exclusion();
         self.register_soon(now, RegistrationReason::Excluded, entropy);
-    }
-
-    /// Everybody is to register again, and nobody's keys end by that: they go on until those of the new epoch are in use.
-    fn handle_new_epoch(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        self.register_soon(now, RegistrationReason::NewEpoch, entropy);
     }
 
     pub(super) fn reject_policy(

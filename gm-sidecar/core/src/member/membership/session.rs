@@ -150,7 +150,7 @@ impl Membership {
             Event::RekeyUnusable(rule) => {
                 let refused = session.ike_sa().and_then(Initiator::take_refused_policy);
                 self.hold_back(now, refused.as_ref());
-                self.handle_unusable_inband(now, &RekeyError::Content(rule), entropy);
+                self.handle_refused_rekey(now, &RekeyError::Content(rule), entropy);
             }
             Event::Left => self.events.push_back(MemberEventKind::Left),
             Event::Authenticated { .. } => {}
@@ -164,49 +164,40 @@ impl Membership {
         refusal: Refusal,
         entropy: &mut dyn Entropy,
     ) {
-        let (cause, kind, final_word) = match refusal {
+        let only_receives = self.settings.direction == MemberDirection::InboundOnly;
+        let (kind, cause) = match refusal {
             Refusal::InvalidGroupId => (
-                "the key server does not know this group",
                 FailureKind::UnknownGroup,
-                // A group that was just made reaches its key servers soon.
-                false,
+                "the key server does not know this group",
             ),
-            Refusal::AuthorizationFailed
-                if self.settings.direction == MemberDirection::InboundOnly =>
-            {
-                (
-                    "we are not authorised for this group, or not as a sender; a member that only receives also asks for a Sender-ID, because it needs their width to detect replays",
-                    FailureKind::NotAuthorized,
-                    true,
-                )
-            }
-            Refusal::AuthorizationFailed => (
-                "we are not authorised for this group",
+            Refusal::AuthorizationFailed if only_receives => (
                 FailureKind::NotAuthorized,
-                true,
+                "we are not authorised for this group, or not as a sender; a member that only receives also asks for a Sender-ID, because it needs their width to detect replays",
+            ),
+            Refusal::AuthorizationFailed => (
+                FailureKind::NotAuthorized,
+                "we are not authorised for this group",
             ),
             Refusal::RegistrationFailed => (
-                "the key server cannot register us now",
                 FailureKind::KeyServerNotReady,
-                false,
+                "the key server cannot register us now",
             ),
             Refusal::NoProposalChosen => (
-                "the group needs algorithms that we lack, or does not accept those we register with (`proposals`)",
                 FailureKind::NoCommonAlgorithms,
-                true,
+                "the group needs algorithms that we lack, or does not accept those we register with (`proposals`)",
             ),
         };
-        if final_word {
-            // All key servers hold the same policy; asking the next one would not help.
-            self.note_failure(key_server, kind, cause.to_owned());
-            if kind == FailureKind::NotAuthorized {
-                self.note_exclusion();
-            }
-            self.servers.restart();
-            self.wait_before_retry(now, self.settings.timing.retry_unauthorized);
-        } else {
-            self.fail_attempt(now, key_server, kind, cause.to_owned(), entropy);
+        // A group that was just made reaches its key servers soon.
+        if kind == FailureKind::UnknownGroup || kind == FailureKind::KeyServerNotReady {
+            return self.fail_attempt(now, key_server, kind, cause.to_owned(), entropy);
         }
+        // All key servers hold the same policy; asking the next one would not help.
+        self.note_failure(key_server, kind, cause.to_owned());
+        if kind == FailureKind::NotAuthorized {
+            self.note_exclusion();
+        }
+        self.servers.restart();
+        self.wait_before_retry(now, self.settings.timing.retry_unauthorized);
     }
 
     /// Without a Rekey SA nobody is in the group whose IKE SA is gone (RFC 9838 §2.3.3). A key server that has found the

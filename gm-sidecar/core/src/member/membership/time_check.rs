@@ -5,8 +5,8 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use gikev2::exchange::datagram::{NAT_TRAVERSAL_PORT, with_marker, without_marker};
-use gikev2::{Entropy, Transmit};
+use gikev2::Entropy;
+use gikev2::exchange::datagram::{NAT_TRAVERSAL_PORT, without_marker};
 
 use super::Membership;
 use super::protocol::Receiver;
@@ -86,11 +86,7 @@ impl Membership {
         let Some(message) = receiver.ask_pseudotime(nonce, estimate_ms) else {
             return;
         };
-        self.transmits.push_back(Transmit {
-            local,
-            remote,
-            payload: with_marker(local, remote, message),
-        });
+        self.send(local, remote, message);
         self.time_question = Some(TimeQuestion {
             nonce,
             asked: now,

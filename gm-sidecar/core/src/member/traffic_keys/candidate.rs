@@ -10,8 +10,7 @@ use gikev2::{Entropy, Secret};
 
 use super::{Senders, TrafficKey, Volume};
 use crate::data_plane::AntiReplay;
-use crate::esp::Encapsulation;
-use crate::esp::{Algorithm, Numbers, Spi};
+use crate::esp::{Algorithm, Encapsulation, Numbers, Spi};
 use crate::ip::Family;
 use crate::member::jitter;
 
@@ -34,20 +33,16 @@ const OCTETS_OF_A_KILOBYTE: u64 = 1_024;
 /// Why a data policy cannot be used by this member.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(in crate::member) enum UnusablePolicy {
-    /// The cipher is not one of ours.
     #[error("SA {spi}: cipher {cipher} is not supported")]
     Cipher {
         spi: Spi,
         /// Transform ID and key length.
         cipher: String,
     },
-    /// A policy came without its key, or with one of the wrong length.
     #[error("SA {spi}: its key is missing or of the wrong length")]
     Key { spi: Spi },
-    /// An SPI that is in use came with another key.
     #[error("SA {spi}: the SPI is in use with another key")]
     SpiInUse { spi: Spi },
-    /// The Sender-ID does not fit into the bits the group has for it.
     #[error("Sender-ID {sender_id} does not fit into {bits} bits")]
     SenderId {
         sender_id: u32,
@@ -129,9 +124,7 @@ impl Candidate {
                     .lifetime_kilobytes
                     .map(|kilobytes| kilobytes.saturating_mul(OCTETS_OF_A_KILOBYTE)),
                 soft: soft_volume(entropy),
-                seen: None,
-                used: false,
-                told: false,
+                ..Volume::default()
             },
             received: receipt,
             activate_at: receipt + delay,

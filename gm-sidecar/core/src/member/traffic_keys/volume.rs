@@ -75,18 +75,12 @@ impl TrafficKeys {
         let Some(used) = self.keys.iter().find(|key| key.spi == spi) else {
             return false;
         };
-        let (association, family, since) = (used.association, used.family, used.activate_at);
+        let (lineage, since) = (used.lineage(), used.activate_at);
         let next = self
             .keys
             .iter_mut()
-            .filter(|key| {
-                key.association == association
-                    && key.family == family
-                    && key.spi != spi
-                    && key.activate_at >= since
-                    && key.will_be_used()
-                    && !key.volume.used
-            })
+            .filter(|key| key.lineage() == lineage && key.spi != spi && key.activate_at >= since)
+            .filter(|key| key.will_be_used() && !key.volume.used)
             .min_by_key(|key| key.activate_at);
         match next {
             Some(next) if now >= next.received + activation_delay => {

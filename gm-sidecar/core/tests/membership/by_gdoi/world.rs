@@ -13,7 +13,7 @@ use gikev2::wire::{Identification, RekeySpi};
 use gikev2::{Secret, Transmit};
 use gm_core::member::traffic_plan::Treatment;
 use gm_core::member::{
-    GdoiNames, GroupMember, GroupSettings, MemberEventKind, MembershipStatus, Protocol,
+    GdoiNames, GroupMember, GroupReport, GroupSettings, MemberEventKind, Protocol,
 };
 
 use super::group;
@@ -101,7 +101,7 @@ impl World {
         world
     }
 
-    pub(super) fn status(&self) -> MembershipStatus {
+    pub(super) fn status(&self) -> GroupReport {
         self.member.status(self.now).remove(0)
     }
 

@@ -1,0 +1,58 @@
+//! The state of a membership for those who ask.
+
+use std::time::Instant;
+
+use super::Membership;
+use crate::data_plane::Direction;
+use crate::member::event::FailureKind;
+use crate::member::status::GroupReport;
+
+impl Membership {
+    /// The state at `now`.
+    pub fn status(&self, now: Instant) -> GroupReport {
+        let until = |at: Instant| at.saturating_duration_since(now).as_secs_f64();
+        let since = |at: Instant| now.saturating_duration_since(at).as_secs_f64();
+        let group = self.data_plane_group();
+        let (registered, statistics) = (self.registered.as_ref(), &self.statistics);
+        let admitted = self.is_registered() && !self.excluded;
+        let failure = statistics.last_failure.map(FailureKind::label);
+        let reason = match admitted {
+            true if self.has_keys() => None,
+            true => failure.or(Some("KeysExpired")),
+            false => failure.or(Some("Registering")),
+        };
+        let next_attempt = self.next_attempt.map(|(at, _)| at);
+        let foreseen = [next_attempt, self.keys.soft_expiry(), self.rekey_soft];
+        let rules = group.rules.iter();
+        let rules = rules.map(|rule| format!("{:?} {}", rule.action, rule.selector));
+        GroupReport {
+            group_id: self.group_id(),
+            protocol: self.settings.protocol.kind(),
+            registered: admitted,
+            key_server: registered.map(|facts| facts.key_server),
+            key_server_identity: registered.map(|facts| facts.identity.to_string()),
+            proposals: self.settings.offered(),
+            proposal: registered.and_then(|facts| facts.proposal.clone()),
+            registered_seconds: registered.map(|facts| since(facts.at)),
+            next_registration_seconds: foreseen.into_iter().flatten().min().map(until),
+            sends_encrypted: group.direction == Direction::Both,
+            sender_id: self.keys.sender_ids().first().map(|sender| sender.0),
+            pseudotime_milliseconds: group.pseudotime.map(|time| time.milliseconds_at(now)),
+            policy_revision: self.policy.revision,
+            rekey_sa_remaining_seconds: self.receiver_expires().map(until),
+            last_rekey_message_id: statistics.last_rekey.map(|(message_id, _)| message_id),
+            last_rekey_seconds: statistics.last_rekey.map(|(_, at)| since(at)),
+            registrations: statistics.registrations,
+            failed_attempts: statistics.failed_attempts,
+            last_error: statistics.last_error.clone(),
+            last_failure: failure.map(str::to_owned),
+            reason: reason.map(str::to_owned),
+            rekeys_accepted: statistics.rekeys_accepted,
+            rekeys_repeated: statistics.rekeys_repeated,
+            rekeys_refused: statistics.rekeys_refused.clone(),
+            traffic_keys: self.keys.status(now),
+            rules: rules.collect(),
+            last_offenders: Vec::new(),
+        }
+    }
+}
