@@ -52,167 +52,127 @@ struct ReportCollector(LatestReport);
 type Sample = (Vec<(&'static str, String)>, f64);
 
 impl Collector for ReportCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let report = self.0.get();
-        gauges(
-            &mut encoder,
+        let mut scrape = Scrape(encoder);
+        scrape.gauges(
             "ready",
             "Whether keys, receive path and firewall rules are in place",
-            &[(Vec::new(), flag(report.ready))],
+            single(flag(report.ready)),
         )?;
-        gauges(
-            &mut encoder,
+        scrape.gauges(
             "fail_closed",
             "Whether everything not allowed is dropped, because a group was never joined",
-            &[(Vec::new(), flag(report.guard.closed))],
+            single(flag(report.guard.closed)),
         )?;
-        gauges(
-            &mut encoder,
+        scrape.gauges(
             "exposed",
             "Whether protected traffic may go unencrypted, because a group was never joined",
-            &[(Vec::new(), flag(report.guard.exposed))],
+            single(flag(report.guard.exposed)),
         )?;
-        encode_packets(&mut encoder, &report)?;
-        encode_groups(&mut encoder, &report.groups)
+        encode_packets(&mut scrape, &report)?;
+        encode_groups(&mut scrape, &report.groups)
     }
 }
 
-fn encode_packets(encoder: &mut DescriptorEncoder<'_>, report: &Report) -> fmt::Result {
-    let each = |outbound: fn(&PacketReport) -> u64, inbound: fn(&PacketReport) -> u64| {
-        let queues = report.queues.iter().enumerate();
-        let samples = queues.flat_map(|(queue, packets)| {
-            [
-                ("outbound", outbound(packets)),
-                ("inbound", inbound(packets)),
-            ]
-            .map(|(direction, count)| {
-                let labels = vec![
-                    ("direction", direction.to_owned()),
-                    ("queue", queue.to_string()),
-                ];
-                (labels, as_value(count))
-            })
-        });
-        samples.collect::<Vec<Sample>>()
+fn encode_packets(scrape: &mut Scrape<'_>, report: &Report) -> fmt::Result {
+    let each = |both: fn(&PacketReport) -> [u64; 2]| {
+        let mut samples = Vec::new();
+        for (queue, packets) in report.queues.iter().enumerate() {
+            for (direction, count) in ["outbound", "inbound"].into_iter().zip(both(packets)) {
+                let direction = ("direction", direction.to_owned());
+                let labels = vec![direction, ("queue", queue.to_string())];
+                samples.push((labels, as_value(count)));
+            }
+        }
+        samples
     };
-    counters(
-        encoder,
+    scrape.counters(
         "packets",
         "Packets encrypted and sent, or received and decrypted",
-        &each(|packets| packets.sent, |packets| packets.received),
+        each(|packets| [packets.sent, packets.received]),
     )?;
-    counters(
-        encoder,
+    scrape.counters(
         "octets",
         "Octets of the inner packets encrypted and sent, or received and decrypted",
-        &each(
-            |packets| packets.sent_octets,
-            |packets| packets.received_octets,
-        ),
+        each(|packets| [packets.sent_octets, packets.received_octets]),
     )?;
     // The report leaves zeros out. Here they are wanted: nobody sees the first drop of a figure that begins with it.
-    let reasons = DropReason::ALL.iter().map(|reason| reason.label());
-    let drops: Vec<Sample> = reasons
-        .map(|reason| {
-            let count = report.drops.get(reason).copied().unwrap_or(0);
-            (vec![("reason", reason.to_owned())], as_value(count))
-        })
-        .collect();
-    counters(
-        encoder,
+    let drops = DropReason::ALL.iter().map(|reason| {
+        let count = report.drops.get(reason.label()).copied().unwrap_or(0);
+        (vec![("reason", reason.label().to_owned())], as_value(count))
+    });
+    scrape.counters(
         "drops",
         "Packets dropped by the packet path",
-        &drops,
+        drops.collect(),
     )?;
-    gauges(
-        encoder,
+    scrape.gauges(
         "replay_windows",
         "Replay windows, one for each sender and key",
-        &[(Vec::new(), as_value(report.replay_windows.kept))],
+        single(as_value(report.replay_windows.kept)),
     )?;
-    counters(
-        encoder,
+    scrape.counters(
         "replay_windows_evicted",
         "Replay windows that made room for others",
-        &[(Vec::new(), as_value(report.replay_windows.evicted))],
+        single(as_value(report.replay_windows.evicted)),
     )?;
-    let guard: Vec<Sample> = report
-        .guard
-        .drops
-        .iter()
-        .map(|(rule, count)| (vec![("rule", rule.clone())], as_value(*count)))
-        .collect();
-    counters(
-        encoder,
+    let by_rule = report.guard.drops.iter();
+    let by_rule = by_rule.map(|(rule, count)| (vec![("rule", rule.clone())], as_value(*count)));
+    scrape.counters(
         "guard_drops",
         "Unencrypted packets dropped by the kernel",
-        &guard,
+        by_rule.collect(),
     )?;
-    counters(
-        encoder,
+    scrape.counters(
         "guard_unmatched",
         "Packets for addresses that a permit covers, from addresses that none covers: not encrypted",
-        &[(
-            Vec::new(),
-            as_value(report.guard.unmatched.values().copied().sum()),
-        )],
+        single(as_value(report.guard.unmatched.values().sum())),
     )
 }
 
-fn encode_groups(encoder: &mut DescriptorEncoder<'_>, groups: &[GroupReport]) -> fmt::Result {
-    let each = |value: fn(&GroupReport) -> Option<f64>| -> Vec<Sample> {
-        groups
-            .iter()
-            .filter_map(|group| Some((vec![("group", group.group_id.to_string())], value(group)?)))
-            .collect()
+fn encode_groups(scrape: &mut Scrape<'_>, groups: &[GroupReport]) -> fmt::Result {
+    let label = |group: &GroupReport| ("group", group.group_id.to_string());
+    let each = |value: fn(&GroupReport) -> Option<f64>| {
+        let sample = |group| Some((vec![label(group)], value(group)?));
+        groups.iter().filter_map(sample).collect()
     };
-    gauges(
-        encoder,
+    scrape.gauges(
         "registered",
         "Whether a key server has admitted the member",
-        &each(|group| Some(flag(group.registered))),
+        each(|group| Some(flag(group.registered))),
     )?;
-    gauges(
-        encoder,
+    scrape.gauges(
         "traffic_key_remaining_seconds",
         "Time until the last traffic key ends",
-        &each(|group| {
+        each(|group| {
             let remaining = group.traffic_keys.iter().map(|key| key.remaining_seconds);
             remaining.reduce(f64::max)
         }),
     )?;
-    gauges(
-        encoder,
+    scrape.gauges(
         "rekey_sa_remaining_seconds",
         "Time until the Rekey SA ends",
-        &each(|group| group.rekey_sa_remaining_seconds),
+        each(|group| group.rekey_sa_remaining_seconds),
     )?;
-    gauges(
-        encoder,
+    scrape.gauges(
         "policy_revision",
         "Revision of the group's policy",
-        &each(|group| group.policy_revision.map(as_value)),
+        each(|group| group.policy_revision.map(as_value)),
     )?;
-    counters(
-        encoder,
+    scrape.counters(
         "registrations",
         "Registrations that succeeded",
-        &each(|group| Some(as_value(group.registrations))),
+        each(|group| Some(as_value(group.registrations))),
     )?;
-    counters(
-        encoder,
+    scrape.counters(
         "registration_failures",
         "Attempts to register that failed",
-        &each(|group| Some(as_value(group.failed_attempts))),
+        each(|group| Some(as_value(group.failed_attempts))),
     )?;
     let mut rekeys = Vec::new();
     for group in groups {
-        let labels = |result: &str| {
-            vec![
-                ("group", group.group_id.to_string()),
-                ("result", result.to_owned()),
-            ]
-        };
+        let labels = |result: &str| vec![label(group), ("result", result.to_owned())];
         rekeys.push((labels("accepted"), as_value(group.rekeys_accepted)));
         rekeys.push((labels("repeated"), as_value(group.rekeys_repeated)));
         for cause in RekeyError::LABELS {
@@ -220,48 +180,44 @@ fn encode_groups(encoder: &mut DescriptorEncoder<'_>, groups: &[GroupReport]) ->
             rekeys.push((labels(cause), as_value(count)));
         }
     }
-    counters(
-        encoder,
-        "rekeys",
-        "Rekey messages received, by what became of them",
-        &rekeys,
-    )
+    let help = "Rekey messages received, by what became of them";
+    scrape.counters("rekeys", help, rekeys)
 }
 
-fn gauges(
-    encoder: &mut DescriptorEncoder<'_>,
-    name: &str,
-    help: &str,
-    samples: &[Sample],
-) -> fmt::Result {
-    let template = ConstGauge::new(0.0_f64);
-    let mut metric = encoder.encode_descriptor(name, help, None, template.metric_type())?;
-    for (labels, value) in samples {
-        let gauge = ConstGauge::new(*value);
-        if labels.is_empty() {
-            return gauge.encode(metric);
-        }
-        gauge.encode(metric.encode_family(labels)?)?;
+/// Where the metrics of one scrape are written.
+struct Scrape<'a>(DescriptorEncoder<'a>);
+
+impl Scrape<'_> {
+    fn gauges(&mut self, name: &str, help: &str, samples: Vec<Sample>) -> fmt::Result {
+        self.encode(name, help, samples, ConstGauge::new)
     }
-    Ok(())
+
+    fn counters(&mut self, name: &str, help: &str, samples: Vec<Sample>) -> fmt::Result {
+        self.encode(name, help, samples, ConstCounter::new)
+    }
+
+    fn encode<M: EncodeMetric>(
+        &mut self,
+        name: &str,
+        help: &str,
+        samples: Vec<Sample>,
+        of_kind: fn(f64) -> M,
+    ) -> fmt::Result {
+        let kind = of_kind(0.0).metric_type();
+        let mut metric = self.0.encode_descriptor(name, help, None, kind)?;
+        for (labels, value) in samples {
+            if labels.is_empty() {
+                return of_kind(value).encode(metric);
+            }
+            of_kind(value).encode(metric.encode_family(&labels)?)?;
+        }
+        Ok(())
+    }
 }
 
-fn counters(
-    encoder: &mut DescriptorEncoder<'_>,
-    name: &str,
-    help: &str,
-    samples: &[Sample],
-) -> fmt::Result {
-    let template = ConstCounter::new(0.0_f64);
-    let mut metric = encoder.encode_descriptor(name, help, None, template.metric_type())?;
-    for (labels, value) in samples {
-        let counter = ConstCounter::new(*value);
-        if labels.is_empty() {
-            return counter.encode(metric);
-        }
-        counter.encode(metric.encode_family(labels)?)?;
-    }
-    Ok(())
+/// The samples of a metric without labels.
+fn single(value: f64) -> Vec<Sample> {
+    vec![(Vec::new(), value)]
 }
 
 fn flag(value: bool) -> f64 {
