@@ -5,14 +5,15 @@
 //! Some kernels tell at once, by an event of the device that counts a machine's generations. With others only the wall clock
 //! shows it, when it is set right; a machine that stood still for another reason looks the same.
 
-use std::io;
 use std::time::Duration;
 
 use gm_core::member::GroupMember;
-use netlink_sys::{AsyncSocket, AsyncSocketExt, TokioSocket, protocols::NETLINK_KOBJECT_UEVENT};
+use netlink_sys::{AsyncSocketExt, TokioSocket, protocols::NETLINK_KOBJECT_UEVENT};
 use runtime::clock;
 use runtime::standstill::Clocks;
 use tokio::time::{Interval, MissedTickBehavior};
+
+use crate::{netlink, or_never};
 
 /// The group to which the kernel sends events of devices.
 const EVENTS: u32 = 1;
@@ -64,7 +65,7 @@ pub struct Signs {
 impl Signs {
     /// Waits from now on. Needs a tokio runtime.
     pub fn open() -> Self {
-        let events = listen().inspect_err(|error| {
+        let events = netlink::subscribe(NETLINK_KOBJECT_UEVENT, &[EVENTS]).inspect_err(|error| {
             tracing::warn!(%error, "snapshots and clones of this machine are detected late");
         });
         let mut looks = tokio::time::interval(LOOK);
@@ -79,9 +80,10 @@ impl Signs {
     /// The next one. Nothing is lost when the future is dropped.
     pub async fn next(&mut self) -> Sign {
         loop {
+            let event = self.events.as_ref().map(|socket| socket.recv_from_full());
             tokio::select! {
-                event = next_event(self.events.as_ref()) => match event {
-                    Ok(octets) if says_new_generation(&octets) => return Sign::Copied,
+                event = or_never(event) => match event {
+                    Ok((octets, _)) if says_new_generation(&octets) => return Sign::Copied,
                     Ok(_) => {}
                     // There were more than the socket can hold.
                     Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {}
@@ -103,20 +105,6 @@ impl Signs {
     }
 }
 
-fn listen() -> io::Result<TokioSocket> {
-    let mut socket = TokioSocket::new(NETLINK_KOBJECT_UEVENT)?;
-    socket.socket_mut().bind_auto()?;
-    socket.socket_mut().add_membership(EVENTS)?;
-    Ok(socket)
-}
-
-async fn next_event(events: Option<&TokioSocket>) -> io::Result<Vec<u8>> {
-    match events {
-        Some(socket) => socket.recv_from_full().await.map(|(octets, _)| octets),
-        None => std::future::pending().await,
-    }
-}
-
 /// An event is a line that names it, and one for each of its variables, all ended by a zero octet.
 fn says_new_generation(event: &[u8]) -> bool {
     event
@@ -126,7 +114,7 @@ fn says_new_generation(event: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use netlink_sys::{Socket, SocketAddr};
+    use netlink_sys::{AsyncSocket, Socket, SocketAddr};
 
     use super::*;
     use crate::own_network::in_own_network;

@@ -66,13 +66,10 @@ pub struct Guard {
 /// Why the rules could not be changed or read.
 #[derive(Debug, thiserror::Error)]
 pub enum GuardError {
-    /// The program `nft` is not there.
     #[error("firewall rules: the program `nft` was not found; install the nftables package")]
     ProgramMissing,
-    /// The program could not be run.
     #[error("firewall rules: `nft` cannot be run")]
     Run(#[source] std::io::Error),
-    /// Not enough privileges.
     #[error(
         "firewall rules: the kernel refused the change for lack of privileges; run as root or with \
          the capability CAP_NET_ADMIN"
@@ -88,7 +85,7 @@ impl Guard {
     /// transaction.
     /// Errors: [`GuardError`]; the earlier rules are then still in force.
     pub fn install(&self, plan: &TrafficPlan) -> Result<(), GuardError> {
-        nft(&["-f", "-"], &self.ruleset(plan)).map(drop)
+        commit(&self.ruleset(plan))
     }
 
     /// How many verdicts the rules for `plan` give: what a listing that was never seen before must show, too.
@@ -102,13 +99,9 @@ impl Guard {
     }
 
     /// What is in force in the kernel; `None` when the table is gone.
-    /// Errors: [`GuardError`] when that cannot be found out.
     pub fn inspect(&self) -> Result<Option<Inspection>, GuardError> {
-        match nft(&["list", "table", "inet", &table(&self.member)], "") {
-            Ok(output) => {
-                let listing = String::from_utf8_lossy(&output.stdout);
-                Ok(Some(Inspection::parse(&listing)))
-            }
+        match list(&["table", "inet", &table(&self.member)]) {
+            Ok(listing) => Ok(Some(Inspection::parse(&listing))),
             Err(GuardError::Refused(message)) if message.contains("No such file") => Ok(None),
             Err(error) => Err(error),
         }
@@ -129,7 +122,7 @@ impl Guard {
 
     /// Removes the rules of `member`; does nothing when there are none.
     pub fn remove(member: &str) -> Result<(), GuardError> {
-        remove_table(&table(member))?;
+        remove_table(TableFamily::Inet, &table(member))?;
         raw_sockets::remove(member)?;
         translation::remove(member)
     }
@@ -243,23 +236,44 @@ pub fn is_exposure(counter: &str) -> bool {
     counter.starts_with(EXPOSED)
 }
 
-/// Name of the table of `member`.
 fn table(member: &str) -> String {
     format!("getvpn_{member}")
 }
 
+/// Families of nftables in which we have tables.
+#[derive(Clone, Copy)]
+pub(crate) enum TableFamily {
+    Inet,
+    Netdev,
+}
+
 /// Removes a table, if there is one.
-pub(crate) fn remove_table(name: &str) -> Result<(), GuardError> {
-    if lacks_table(NetfilterProtoFamily::Inet, name) {
+pub(crate) fn remove_table(family: TableFamily, name: &str) -> Result<(), GuardError> {
+    let (number, word) = match family {
+        TableFamily::Inet => (NetfilterProtoFamily::Inet, "inet"),
+        TableFamily::Netdev => (NetfilterProtoFamily::NetDev, "netdev"),
+    };
+    if lacks_table(number, name) {
         return Ok(());
     }
-    nft(&["-f", "-"], &without("inet", name)).map(drop)
+    commit(&without(word, name))
 }
 
 /// The beginning of a transaction that removes a table or makes it anew. Declaring it first makes the deletion succeed whether or not
 /// it existed.
 pub(crate) fn without(family: &str, table: &str) -> String {
     format!("table {family} {table}\ndelete table {family} {table}\n")
+}
+
+/// Carries out all of a transaction, or nothing of it.
+pub(crate) fn commit(transaction: &str) -> Result<(), GuardError> {
+    nft(&["-f", "-"], transaction).map(drop)
+}
+
+/// What `nft list` answers.
+pub(crate) fn list(what: &[&str]) -> Result<String, GuardError> {
+    let output = nft(&[&["list"], what].concat(), "")?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 pub(crate) fn nft(arguments: &[&str], input: &str) -> Result<Output, GuardError> {
@@ -280,14 +294,12 @@ pub(crate) fn nft(arguments: &[&str], input: &str) -> Result<Output, GuardError>
         ErrorKind::NotFound => GuardError::ProgramMissing,
         _ => GuardError::Run(error),
     })?;
-    if let Some(mut pipe) = child.stdin.take() {
-        // A program that ends before reading everything says why on its error output.
-        match pipe.write_all(input.as_bytes()) {
-            Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-                return Err(GuardError::Run(error));
-            }
-            Ok(()) | Err(_) => {}
-        }
+    // A program that ends before reading everything says why on its error output.
+    if let Some(mut pipe) = child.stdin.take()
+        && let Err(error) = pipe.write_all(input.as_bytes())
+        && error.kind() != ErrorKind::BrokenPipe
+    {
+        return Err(GuardError::Run(error));
     }
     let output = child.wait_with_output().map_err(GuardError::Run)?;
     if output.status.success() {

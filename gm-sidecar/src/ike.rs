@@ -45,13 +45,11 @@ pub struct Arrival {
 /// Why a socket cannot be had.
 #[derive(Debug, thiserror::Error)]
 pub enum IkeError {
-    /// The port belongs to another process.
     #[error(
         "ike.port: UDP port {0} is in use by another process; end it, or set `ike: {{ port: 0 }}` \
          to use any free port"
     )]
     PortInUse(u16),
-    /// Not enough privileges.
     #[error(
         "ike: the kernel refused to {action} for lack of privileges; run as root or with the \
          capabilities CAP_NET_ADMIN and CAP_NET_BIND_SERVICE"
@@ -81,7 +79,6 @@ pub struct IkeSockets {
 
 impl IkeSockets {
     /// Binds `port` (0 for any) for every family that `key_servers` need. Needs a tokio runtime.
-    /// Errors: [`IkeError`], naming the port and what to do.
     pub fn bind(port: u16, mark: u32, key_servers: &[SocketAddr]) -> Result<Self, IkeError> {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let mut sockets = Self {
@@ -100,7 +97,6 @@ impl IkeSockets {
     }
 
     /// Binds what is not bound yet and `key_servers` need.
-    /// Errors: [`IkeError`], naming the port and what to do.
     pub fn reach(&mut self, key_servers: &[SocketAddr]) -> Result<(), IkeError> {
         if self.v4.is_none() && key_servers.iter().any(SocketAddr::is_ipv4) {
             self.v4 = Some(self.bind_any(Ipv4Addr::UNSPECIFIED.into())?);

@@ -1,9 +1,10 @@
 //! Questions to the kernel's netfilter: its rules, and the connections that it tracks.
 
+pub(crate) mod connections;
+
 use std::io;
 
 use netlink_packet_core::NLM_F_ACK;
-use netlink_packet_netfilter::conntrack::{ConntrackAttribute, ConntrackMessage, Tuple};
 use netlink_packet_netfilter::nftables::{NfTablesMessage, TableAttribute, TableMessage};
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
@@ -37,27 +38,7 @@ pub(crate) fn lacks_table(family: NetfilterProtoFamily, name: &str) -> bool {
         let attributes = vec![TableAttribute::Name(name.to_owned())];
         let question = NfTablesMessage::GetTable(TableMessage { attributes });
         send(&socket, family, question, NLM_F_ACK)?;
-        receive(&socket, drop)
+        netlink::receive::<NetfilterMessage>(&socket, drop)
     });
     asked.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-}
-
-/// Has the kernel forget a connection, by what its client sends. One that ended by itself is forgotten already.
-pub(crate) fn forget(
-    socket: &Socket,
-    family: NetfilterProtoFamily,
-    original: Vec<Tuple>,
-) -> io::Result<()> {
-    let original = ConntrackAttribute::CtaTupleOrig(original);
-    let delete = ConntrackMessage::Delete(vec![original]);
-    send(socket, family, delete, NLM_F_ACK)?;
-    match receive(socket, |_| ()) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
-}
-
-/// Hands every message of an answer to `take`, up to the end of the answer.
-pub(crate) fn receive(socket: &Socket, take: impl FnMut(NetfilterMessage)) -> io::Result<()> {
-    netlink::receive(socket, take)
 }

@@ -6,7 +6,17 @@ use netlink_packet_core::{
     NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload,
     NetlinkSerializable,
 };
-use netlink_sys::Socket;
+use netlink_sys::{AsyncSocket, Socket, TokioSocket};
+
+/// A socket on which the kernel tells of what happens in these groups, from now on. Needs a tokio runtime.
+pub(crate) fn subscribe(protocol: isize, groups: &[u32]) -> io::Result<TokioSocket> {
+    let mut socket = TokioSocket::new(protocol)?;
+    socket.socket_mut().bind_auto()?;
+    for group in groups {
+        socket.socket_mut().add_membership(*group)?;
+    }
+    Ok(socket)
+}
 
 pub(crate) fn send<T: NetlinkSerializable>(
     socket: &Socket,

@@ -61,13 +61,11 @@ struct Basis {
 }
 
 /// Removes the routing rules and routes that an earlier process of this member left behind. Needs a tokio runtime.
-/// Errors: [`NetworkError`] of the first object that could not be removed.
 pub async fn remove_left_behind(config: &NetworkConfig) -> Result<(), NetworkError> {
     Kernel::open()?.remove_ours(config.routing_table).await
 }
 
 /// The routers beside this host: the next hops of its routes. Needs a tokio runtime.
-/// Errors: [`NetworkError`] when the kernel does not tell.
 pub async fn next_hops() -> Result<Vec<IpAddr>, NetworkError> {
     Kernel::open()?.next_hops().await
 }
@@ -112,9 +110,7 @@ impl Network {
         tun: &str,
     ) -> Result<Self, NetworkError> {
         let kernel = Kernel::open()?;
-        for interface in interfaces {
-            kernel.index_of(interface).await?;
-        }
+        kernel.indices_of(interfaces).await?;
         Ok(Self {
             kernel,
             names: Names {
@@ -162,11 +158,7 @@ impl Network {
 
     /// Indices of the protected interfaces, in the order of the configuration.
     pub async fn interface_indices(&self) -> Result<Vec<u32>, NetworkError> {
-        let mut indices = Vec::new();
-        for interface in &self.names.interfaces {
-            indices.push(self.kernel.index_of(interface).await?);
-        }
-        Ok(indices)
+        self.kernel.indices_of(&self.names.interfaces).await
     }
 
     /// Protected interfaces that carry no multicast, so that no rekey by multicast can arrive there.
@@ -185,21 +177,17 @@ impl Network {
     /// Errors: [`NetworkError`] when the interface has none or is not there, or there is no route.
     pub async fn source_towards(
         &self,
-        remote: std::net::IpAddr,
+        remote: IpAddr,
         from: Option<&str>,
-    ) -> Result<std::net::IpAddr, NetworkError> {
-        match from {
-            Some(interface) => {
-                let known = self.kernel.addresses_of(interface).await?;
-                interface_address::address_towards(&known, remote).ok_or_else(|| {
-                    NetworkError::NoAddress {
-                        interface: interface.to_owned(),
-                        remote,
-                    }
-                })
-            }
-            None => self.kernel.source_towards(remote, self.names.mark).await,
-        }
+    ) -> Result<IpAddr, NetworkError> {
+        let Some(interface) = from else {
+            return self.kernel.source_towards(remote, self.names.mark).await;
+        };
+        let known = self.kernel.addresses_of(interface).await?;
+        interface_address::address_towards(&known, remote).ok_or_else(|| NetworkError::NoAddress {
+            interface: interface.to_owned(),
+            remote,
+        })
     }
 
     /// Makes the kernel route as `plan` says, through the TUN device with index `tun_index`.
@@ -344,18 +332,14 @@ impl Network {
     }
 
     /// Removes every rule and route of ours and undoes the relaxed reverse-path checks.
-    /// Errors: [`NetworkError`] of the first object that could not be removed.
     pub async fn remove(&mut self) -> Result<(), NetworkError> {
-        self.restore_reverse_path_checks().await;
+        self.leave().await;
         self.kernel.remove_ours(self.names.table).await
     }
 
-    /// Ends, and leaves the rules behind: without the device they refuse what would have been encrypted.
+    /// Undoes the relaxed reverse-path checks, and leaves the rules behind: without the device they refuse what would have been
+    /// encrypted.
     pub async fn leave(&mut self) {
-        self.restore_reverse_path_checks().await;
-    }
-
-    async fn restore_reverse_path_checks(&mut self) {
         for (device, before) in self.relaxed.drain(..) {
             // A device that has gone took its switches with it.
             if let Err(error) = self.kernel.set_reverse_path_check(device, before).await {
@@ -365,7 +349,6 @@ impl Network {
     }
 
     /// Removes the device `tun` left by a dead process, if it is there and is a TUN device.
-    /// Errors: [`NetworkError`] when it cannot be removed.
     pub async fn remove_device(&self) -> Result<(), NetworkError> {
         self.kernel.delete_tun(&self.names.tun).await
     }

@@ -5,10 +5,10 @@
 use std::fmt::Write as _;
 
 use crds::member_config::network_policies::{Allowed, AllowedPorts, NetworkPolicies};
-use crds::services::ServiceProtocol;
 use ipnet::IpNet;
 
-use crate::guard::{GuardError, nft, remove_table, without};
+use crate::guard::{GuardError, TableFamily, commit, remove_table, without};
+use crate::services;
 
 /// Puts `policies` in force in place of those before; with none, nothing is limited.
 /// Errors: [`GuardError`]; what was in force before still is.
@@ -18,14 +18,14 @@ pub(crate) fn install(
     policies: Option<&NetworkPolicies>,
 ) -> Result<(), GuardError> {
     match policies {
-        Some(policies) => nft(&["-f", "-"], &ruleset(member, tun_device, policies)).map(drop),
+        Some(policies) => commit(&ruleset(member, tun_device, policies)),
         None => remove(member),
     }
 }
 
 /// Removes the rules of `member`; does nothing when there are none.
 pub(crate) fn remove(member: &str) -> Result<(), GuardError> {
-    remove_table(&table(member))
+    remove_table(TableFamily::Inet, &table(member))
 }
 
 fn table(member: &str) -> String {
@@ -88,11 +88,7 @@ fn ends(allowed: &Allowed, address: &str) -> Vec<String> {
 }
 
 fn destination(ports: &AllowedPorts) -> String {
-    let protocol = match ports.protocol {
-        ServiceProtocol::Tcp => "tcp",
-        ServiceProtocol::Udp => "udp",
-        ServiceProtocol::Sctp => "sctp",
-    };
+    let protocol = services::word(ports.protocol);
     match &ports.ports {
         Some(ports) => format!("{protocol} dport {}-{}", ports.0.start(), ports.0.end()),
         None => format!("meta l4proto {protocol}"),
@@ -104,6 +100,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::guard::nft;
     use crate::own_network::is_root;
 
     fn policies() -> NetworkPolicies {

@@ -43,7 +43,6 @@ pub enum Means {
 pub struct Question {
     /// The host, and its port where there are ports.
     pub target: SocketAddr,
-    /// How it is asked.
     pub means: Means,
     /// The port we ask from; 0 for any.
     pub source_port: u16,

@@ -7,11 +7,11 @@
 mod connections;
 
 use std::fmt::Write as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use crds::services::{Endpoint, EndpointState, ServicePort, ServiceProtocol, Services};
+use crds::services::{Endpoint, EndpointState, Service, ServicePort, ServiceProtocol, Services};
 
-use crate::guard::{GuardError, nft, remove_table, without};
+use crate::guard::{GuardError, TableFamily, commit, remove_table, without};
 
 /// Mixes the choice of endpoints of Services with session affinity.
 const SEED: u32 = 0x47;
@@ -19,7 +19,7 @@ const SEED: u32 = 0x47;
 /// Puts the translations of `member` in force, instead of those `before`.
 /// Errors: [`GuardError`]; the earlier translations are then still in force.
 pub fn install(member: &str, before: &Services, services: &Services) -> Result<(), GuardError> {
-    nft(&["-f", "-"], &ruleset(member, services))?;
+    commit(&ruleset(member, services))?;
     match connections::forget_stale(before, services) {
         Ok(0) => {}
         Ok(count) => tracing::info!(count, "UDP connections to removed endpoints were reset"),
@@ -32,7 +32,7 @@ pub fn install(member: &str, before: &Services, services: &Services) -> Result<(
 
 /// Removes the translations of `member`; does nothing when there are none.
 pub fn remove(member: &str) -> Result<(), GuardError> {
-    remove_table(&table(member))
+    remove_table(TableFamily::Inet, &table(member))
 }
 
 fn table(member: &str) -> String {
@@ -49,17 +49,8 @@ fn ruleset(member: &str, services: &Services) -> String {
     for service in &services.services {
         for port in &service.ports {
             for v6 in [false, true] {
-                let family = |address: &&IpAddr| address.is_ipv6() == v6;
-                let mut matches: Vec<String> = service
-                    .addresses
-                    .iter()
-                    .filter(family)
-                    .map(|address| place(*address, port.protocol, port.port))
-                    .collect();
-                if let Some(node_port) = port.node_port {
-                    let nodes = services.node_addresses.iter().filter(family);
-                    matches.extend(nodes.map(|address| place(*address, port.protocol, node_port)));
-                }
+                let places = places(services, service, port).filter(|it| it.is_ipv6() == v6);
+                let matches: Vec<String> = places.map(|it| sent_to(it, port.protocol)).collect();
                 if matches.is_empty() {
                     continue;
                 }
@@ -70,20 +61,14 @@ fn ruleset(member: &str, services: &Services) -> String {
                     }
                     continue;
                 }
-                let verdicts: Vec<String> = endpoints
-                    .iter()
-                    .enumerate()
-                    .map(|(index, endpoint)| {
-                        let chain = format!("endpoint_{}", number + index);
-                        let _ = writeln!(
-                            chains,
-                            "\tchain {chain} {{\n\t\t{}\n\t}}",
-                            translation(port.protocol, endpoint)
-                        );
-                        format!("{index} : goto {chain}")
-                    })
-                    .collect();
-                number += endpoints.len();
+                let mut verdicts = Vec::new();
+                for (index, endpoint) in endpoints.iter().enumerate() {
+                    let rule = translation(port.protocol, endpoint);
+                    let _ = writeln!(chains, "\tchain endpoint_{number} {{\n\t\t{rule}\n\t}}");
+                    verdicts.push(format!("{index} : goto endpoint_{number}"));
+                    number += 1;
+                }
+                let verdicts = verdicts.join(", ");
                 let count = endpoints.len();
                 let choice = match service.affinity_seconds {
                     Some(_) => format!(
@@ -93,11 +78,7 @@ fn ruleset(member: &str, services: &Services) -> String {
                     None => format!("numgen random mod {count}"),
                 };
                 for one in &matches {
-                    let _ = writeln!(
-                        translated,
-                        "\t\t{one} {choice} vmap {{ {} }}",
-                        verdicts.join(", ")
-                    );
+                    let _ = writeln!(translated, "\t\t{one} {choice} vmap {{ {verdicts} }}");
                 }
             }
         }
@@ -109,6 +90,18 @@ fn ruleset(member: &str, services: &Services) -> String {
          \tchain translated {{\n\t\ttype nat hook output priority -100; policy accept;\n{translated}\t}}\n}}\n"
     );
     text
+}
+
+/// Where clients send to for one port of a Service: its own addresses, then those of the nodes.
+fn places(
+    services: &Services,
+    service: &Service,
+    port: &ServicePort,
+) -> impl Iterator<Item = SocketAddr> {
+    let own = service.addresses.iter().map(|it| (*it, port.port));
+    let nodes = services.node_addresses.iter();
+    let nodes = nodes.filter_map(|it| Some((*it, port.node_port?)));
+    own.chain(nodes).map(SocketAddr::from)
 }
 
 /// Who is sent new connections: whoever is ready, else whoever still serves while it shuts down.
@@ -128,7 +121,7 @@ fn eligible(port: &ServicePort, v6: bool) -> Vec<Endpoint> {
     }
 }
 
-fn word(protocol: ServiceProtocol) -> &'static str {
+pub(crate) fn word(protocol: ServiceProtocol) -> &'static str {
     match protocol {
         ServiceProtocol::Tcp => "tcp",
         ServiceProtocol::Udp => "udp",
@@ -136,16 +129,18 @@ fn word(protocol: ServiceProtocol) -> &'static str {
     }
 }
 
-fn place(address: IpAddr, protocol: ServiceProtocol, port: u16) -> String {
-    let family = if address.is_ipv6() { "ip6" } else { "ip" };
+fn address_family(address: IpAddr) -> &'static str {
+    if address.is_ipv6() { "ip6" } else { "ip" }
+}
+
+fn sent_to(place: SocketAddr, protocol: ServiceProtocol) -> String {
+    let (family, address, port) = (address_family(place.ip()), place.ip(), place.port());
     format!("{family} daddr {address} {} dport {port}", word(protocol))
 }
 
 fn translation(protocol: ServiceProtocol, endpoint: &Endpoint) -> String {
-    let (family, target) = match endpoint.address {
-        IpAddr::V4(address) => ("ip", format!("{address}:{}", endpoint.port)),
-        IpAddr::V6(address) => ("ip6", format!("[{address}]:{}", endpoint.port)),
-    };
+    let family = address_family(endpoint.address);
+    let target = SocketAddr::new(endpoint.address, endpoint.port);
     format!("meta l4proto {} dnat {family} to {target}", word(protocol))
 }
 
@@ -161,6 +156,7 @@ mod tests {
     use crds::services::Service;
 
     use super::*;
+    use crate::guard::nft;
     use crate::own_network::is_root;
 
     fn endpoint(last: u8, state: EndpointState) -> Endpoint {

@@ -17,7 +17,7 @@ use gm_core::esp::Spi;
 use gm_core::ip::header::Header;
 
 use super::sockets::Sockets;
-use crate::guard::{GuardError, diversion_mark, nft, without};
+use crate::guard::{GuardError, TableFamily, diversion_mark, nft, remove_table, without};
 
 /// Octets of the longest packet that is taken past the stack.
 pub(super) const LONGEST: usize = 2047;
@@ -119,7 +119,7 @@ impl Diversion {
     pub(super) fn disinherit(&self) {
         self.inherited.call_once(|| {
             if !self.rules.interfaces.is_empty()
-                && let Err(error) = remove_table(&self.rules.table)
+                && let Err(error) = remove_table(TableFamily::Netdev, &self.rules.table)
             {
                 tracing::debug!(%error, "cannot remove earlier rules for raw ESP");
             }
@@ -179,7 +179,7 @@ fn work(rules: &Rules, sockets: &[Arc<Sockets>], flows: &Receiver<Flow>) {
             tracing::debug!(%error, "cannot divert raw ESP");
         }
     }
-    if let Err(error) = remove_table(&rules.table) {
+    if let Err(error) = remove_table(TableFamily::Netdev, &rules.table) {
         tracing::debug!(%error, "cannot remove the rules for raw ESP");
     }
 }
@@ -197,11 +197,7 @@ fn table(member: &str) -> String {
 
 /// Removes the rules of `member`; does nothing when there are none.
 pub(crate) fn remove(member: &str) -> Result<(), GuardError> {
-    remove_table(&table(member))
-}
-
-fn remove_table(table: &str) -> Result<(), GuardError> {
-    nft(&["-f", "-"], &without("netdev", table)).map(drop)
+    remove_table(TableFamily::Netdev, &table(member))
 }
 
 impl Rules {

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use netlink_packet_core::{DefaultNla, NLM_F_DUMP, Nla};
+use netlink_packet_core::{DefaultNla, NLM_F_DUMP, Nla, NlasIterator};
 use netlink_packet_netfilter::nftables::NfTablesMessage;
-use netlink_packet_netfilter::{NetfilterMessageInner, NetfilterProtoFamily};
+use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
 
-use crate::netfilter::{connect, receive, send};
+use crate::netfilter::{connect, send};
+use crate::netlink::receive;
 
 /// Parts of an object, and the kind that counts, from the kernel's `linux/netfilter/nf_tables.h`.
 const TABLE: u16 = 1;
@@ -28,7 +29,7 @@ pub(super) fn read(table: &str) -> io::Result<BTreeMap<String, u64>> {
     ]);
     send(&socket, NetfilterProtoFamily::Inet, question, NLM_F_DUMP)?;
     let mut counters = BTreeMap::new();
-    let answer = receive(&socket, |message| {
+    let answer = receive(&socket, |message: NetfilterMessage| {
         if let NetfilterMessageInner::NfTables(NfTablesMessage::NewObject(parts)) = message.inner {
             counters.extend(counter(&parts, table));
         }
@@ -55,20 +56,11 @@ fn counter(parts: &[DefaultNla], table: &str) -> Option<(String, u64)> {
     if text(TABLE)? != table {
         return None;
     }
-    Some((text(NAME)?, packets(&part(DATA)?)?))
-}
-
-/// The packets in the data of a counter: parts with a length, a kind and a value each.
-fn packets(mut data: &[u8]) -> Option<u64> {
-    while let Some(([first, second, kind, number], _)) = data.split_first_chunk() {
-        let length = usize::from(u16::from_ne_bytes([*first, *second]));
-        if u16::from_ne_bytes([*kind, *number]) & 0x3fff == PACKETS {
-            let value = data.get(4..length)?;
-            return value.try_into().ok().map(u64::from_be_bytes);
-        }
-        data = data.get(length.next_multiple_of(4).max(4)..)?;
-    }
-    None
+    let data = part(DATA)?;
+    let mut figures = NlasIterator::new(&data).map_while(Result::ok);
+    let packets = figures.find(|figure| figure.kind() == PACKETS)?;
+    let packets = u64::from_be_bytes(packets.value().try_into().ok()?);
+    Some((text(NAME)?, packets))
 }
 
 #[cfg(test)]

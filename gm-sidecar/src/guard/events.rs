@@ -10,6 +10,7 @@ use netlink_sys::{
 };
 
 use super::table;
+use crate::netlink;
 
 /// `NFNLGRP_NFTABLES`, from the kernel's `linux/netfilter/nfnetlink.h`.
 const CHANGES: u32 = 7;
@@ -40,17 +41,6 @@ pub enum Change {
     Removed,
 }
 
-impl Change {
-    /// What is left to tell of this and what was told `later`: the last of our table, if anything is of ours.
-    fn then(self, later: Self) -> Self {
-        if later == Self::Translation {
-            self
-        } else {
-            later
-        }
-    }
-}
-
 /// Changes of the rules of one member.
 pub struct RuleEvents {
     socket: TokioSocket,
@@ -60,11 +50,8 @@ pub struct RuleEvents {
 impl RuleEvents {
     /// Listens from now on. Needs a tokio runtime.
     pub fn of(member: &str) -> io::Result<Self> {
-        let mut socket = TokioSocket::new(NETLINK_NETFILTER)?;
-        socket.socket_mut().bind_auto()?;
-        socket.socket_mut().add_membership(CHANGES)?;
         Ok(Self {
-            socket,
+            socket: netlink::subscribe(NETLINK_NETFILTER, &[CHANGES])?,
             table: table(member),
         })
     }
@@ -102,10 +89,11 @@ impl RuleEvents {
     }
 }
 
+/// What is left to tell of two changes: the last of our table, if anything is of ours.
 fn both(first: Option<Change>, later: Option<Change>) -> Option<Change> {
-    match (first, later) {
-        (Some(first), Some(later)) => Some(first.then(later)),
-        (first, later) => later.or(first),
+    match later {
+        None | Some(Change::Translation) => first.or(later),
+        Some(Change::Altered | Change::Removed) => later,
     }
 }
 

@@ -4,7 +4,7 @@
 //! frames straight to an interface, unencrypted, or to our device, past the NetworkPolicies. These have no route, which every packet
 //! of the IP stack has, and are dropped for that.
 
-use super::{Guard, GuardError, nft, table, without};
+use super::{Guard, GuardError, commit, table, without};
 use crate::messages;
 
 /// Drops frames that are written to the protected interfaces, but for ARP and ESP over IPv4: the kernel sends the one so, and we the
@@ -33,7 +33,7 @@ fn install(table: &str, devices: &[String], allowed: &[&str]) {
         devices.join(", "),
         allowed.concat(),
     );
-    if let Err(error) = nft(&["-f", "-"], &text) {
+    if let Err(error) = commit(&text) {
         runtime::tell!(&messages::PACKET_SOCKETS_OPEN, %error);
     }
 }
@@ -42,10 +42,10 @@ fn install(table: &str, devices: &[String], allowed: &[&str]) {
 pub(super) fn remove(member: &str) -> Result<(), GuardError> {
     let tables = [interface_table(member), device_table(member)];
     let text = tables.map(|table| without("netdev", &table)).concat();
-    match nft(&["-f", "-"], &text) {
+    match commit(&text) {
         // A kernel without this family has no such rules.
         Err(GuardError::Refused(_)) => Ok(()),
-        other => other.map(drop),
+        other => other,
     }
 }
 

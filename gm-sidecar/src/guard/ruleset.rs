@@ -170,11 +170,9 @@ impl Guard {
             "icmp type destination-unreachable icmp code frag-needed accept".to_owned(),
             "icmpv6 type packet-too-big accept".to_owned(),
         ];
-        rules.extend(
-            self.ike_ports
-                .iter()
-                .map(|port| format!("udp dport {port} accept")),
-        );
+        for port in &self.ike_ports {
+            rules.push(format!("udp dport {port} accept"));
+        }
         if let Some(operator) = self.operator {
             // Only what belongs to a connection of ours: who is not marked cannot open one.
             rules.push(format!(
@@ -183,13 +181,10 @@ impl Guard {
                 operator.port()
             ));
         }
-        rules.extend(self.rekey_groups.iter().map(|group| {
-            format!(
-                "{} udp dport {} accept",
-                address_match("daddr", group.ip()),
-                group.port()
-            )
-        }));
+        for group in &self.rekey_groups {
+            let address = address_match("daddr", group.ip());
+            rules.push(format!("{address} udp dport {} accept", group.port()));
+        }
         rules.push("jump inbound_policy".to_owned());
         rules
     }
@@ -245,22 +240,18 @@ fn policy(plan: &TrafficPlan, way: Way) -> Vec<String> {
 /// Counts packets for a destination of a permit from a source of none, and keeps examples. They are not encrypted, whether
 /// they leave unencrypted or a route leads them to our device all the same, where they are dropped.
 fn unmatched(plan: &TrafficPlan) -> Vec<String> {
-    let mut sources: BTreeMap<(&str, String), Option<Vec<String>>> = BTreeMap::new();
+    let mut sources: BTreeMap<(Family, String), Option<Vec<String>>> = BTreeMap::new();
     let group = plan.entries.iter();
     for entry in group.filter(|entry| entry.origin != Origin::Local) {
         if !matches!(entry.treatment, Treatment::Protect { outbound: true, .. }) {
             continue;
         }
         for selector in [&entry.selector, &entry.selector.mirrored()] {
-            let protocol = match selector.family() {
-                Family::V4 => "ip",
-                Family::V6 => "ip6",
-            };
             if selector.destination.is_any() {
                 continue;
             }
             let known = sources
-                .entry((protocol, range_text(&selector.destination)))
+                .entry((selector.family(), range_text(&selector.destination)))
                 .or_insert_with(|| Some(Vec::new()));
             if selector.source.is_any() {
                 *known = None;
@@ -274,12 +265,12 @@ fn unmatched(plan: &TrafficPlan) -> Vec<String> {
     }
     sources
         .into_iter()
-        .filter_map(|((protocol, destination), sources)| {
+        .filter_map(|((family, destination), sources)| {
+            let (protocol, family) = words(family);
             let others: Vec<String> = sources?
                 .iter()
                 .map(|source| format!("{protocol} saddr != {source}"))
                 .collect();
-            let family = if protocol == "ip" { "ipv4" } else { "ipv6" };
             Some(format!(
                 "meta nfproto {family} {} {protocol} daddr {destination} counter name {UNMATCHED}outbound \
                  add @{UNMATCHED}{family} {{ {protocol} saddr . {protocol} daddr }} return",
@@ -344,24 +335,25 @@ fn names(all: &[impl std::fmt::Display]) -> String {
 
 /// Lets pass what the list says may be clear.
 fn passes(selector: &Selector, way: Way) -> String {
-    format!(
-        "{} counter name {BYPASS}{} return",
-        selector_match(selector),
-        way.name()
-    )
+    let fits = selector_match(selector);
+    format!("{fits} counter name {BYPASS}{} return", way.name())
 }
 
 pub(super) fn has_ports(selector: &Selector) -> bool {
     selector.source_ports != ANY_PORT || selector.destination_ports != ANY_PORT
 }
 
-pub(super) fn selector_match(selector: &Selector) -> String {
-    let mut parts = Vec::new();
-    let (protocol, family) = match selector.family() {
+/// What `nft` calls the header of an IP version, and the version itself.
+fn words(family: Family) -> (&'static str, &'static str) {
+    match family {
         Family::V4 => ("ip", "ipv4"),
         Family::V6 => ("ip6", "ipv6"),
-    };
-    parts.push(format!("meta nfproto {family}"));
+    }
+}
+
+pub(super) fn selector_match(selector: &Selector) -> String {
+    let (protocol, family) = words(selector.family());
+    let mut parts = vec![format!("meta nfproto {family}")];
     for (field, range) in [
         ("saddr", &selector.source),
         ("daddr", &selector.destination),

@@ -5,17 +5,10 @@
 //! others can give them one. The kernel does that once for a connection, and has to follow connections for it: only where it
 //! does so for others anyway.
 
-use std::net::IpAddr;
 use std::{fs, io};
 
-use netlink_packet_core::NLM_F_DUMP;
-use netlink_packet_netfilter::conntrack::{
-    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Tuple,
-};
-use netlink_packet_netfilter::{NetfilterMessageInner, NetfilterProtoFamily};
-
-use super::{GuardError, nft, remove_table, table, without};
-use crate::netfilter::{self, connect, receive, send};
+use super::{GuardError, TableFamily, commit, list, remove_table, table, without};
+use crate::netfilter::connections;
 
 /// UDP port of ESP in UDP (RFC 3948 §2.1).
 const ESP_IN_UDP_PORT: u16 = 4500;
@@ -27,103 +20,38 @@ const OLDER: [&str; 2] = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_nam
 /// Errors: [`GuardError`]; firewall rules do not depend on it.
 pub fn keep_addresses(member: &str, mark: u32) -> Result<(), GuardError> {
     let own = own_table(member);
-    let output = nft(&["list", "chains"], "")?;
-    let chains = String::from_utf8_lossy(&output.stdout);
+    let chains = list(&["chains"])?;
     let is_there = chains.contains(&format!("table inet {own} {{"));
     let older = |path| fs::read_to_string(path).is_ok_and(|names| names.contains("nat"));
-    match (
-        translates(&chains, &own) || OLDER.iter().any(older),
-        is_there,
-    ) {
-        (true, false) => {
-            nft(&["-f", "-"], &ruleset(&own, mark))?;
-            match forget_translated() {
-                Ok(forgotten) => {
-                    tracing::info!(
-                        forgotten,
-                        "this host uses address translation; encrypted packets are exempt"
-                    );
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot reset address translations of encrypted packets; they continue until the flow is idle");
-                }
+    let is_needed = translates(&chains, &own) || OLDER.iter().any(older);
+    if is_needed && !is_there {
+        commit(&ruleset(&own, mark))?;
+        match forget_translated() {
+            Ok(forgotten) => tracing::info!(
+                forgotten,
+                "this host uses address translation; encrypted packets are exempt"
+            ),
+            Err(error) => {
+                tracing::warn!(%error, "cannot reset address translations of encrypted packets; they continue until the flow is idle");
             }
-            Ok(())
         }
-        (false, true) => remove_table(&own),
-        (true, true) | (false, false) => Ok(()),
+    } else if is_there && !is_needed {
+        remove(member)?;
     }
+    Ok(())
 }
 
 /// Forgets which encrypted packets were given another address before there was an exemption: the kernel goes on with that as
 /// long as packets come. Answers how many flows there were.
 fn forget_translated() -> io::Result<usize> {
-    let socket = connect()?;
-    let all = ConntrackMessage::Get(Vec::new());
-    send(&socket, NetfilterProtoFamily::Unspec, all, NLM_F_DUMP)?;
-    let mut translated = Vec::new();
-    receive(&socket, |message| {
-        if let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner {
-            translated.extend(translated_esp(attributes));
-        }
-    })?;
-    let count = translated.len();
-    for (family, original) in translated {
-        netfilter::forget(&socket, family, original)?;
-    }
-    Ok(count)
-}
-
-/// What the sender of a flow of ESP in UDP sends, if its answers go to another address than its own.
-fn translated_esp(
-    attributes: Vec<ConntrackAttribute>,
-) -> Option<(NetfilterProtoFamily, Vec<Tuple>)> {
-    let (mut original, mut reply) = (None, None);
-    for attribute in attributes {
-        match attribute {
-            ConntrackAttribute::CtaTupleOrig(tuples) => original = Some(tuples),
-            ConntrackAttribute::CtaTupleReply(tuples) => reply = Some(tuples),
-            _ => {}
-        }
-    }
-    let original = original?;
-    let parts = original.iter().filter_map(|tuple| match tuple {
-        Tuple::Proto(parts) => Some(parts),
-        _ => None,
-    });
-    let mut parts = parts.flatten();
-    let is_esp = parts.any(|part| matches!(part, ProtoTuple::DestinationPort(ESP_IN_UDP_PORT)));
-    let [source, _] = addresses(&original);
-    let [_, answered] = addresses(&reply?);
-    if !is_esp || source == answered {
-        return None;
-    }
-    let family = match source? {
-        IpAddr::V4(_) => NetfilterProtoFamily::IPv4,
-        IpAddr::V6(_) => NetfilterProtoFamily::IPv6,
-    };
-    Some((family, original))
-}
-
-fn addresses(tuples: &[Tuple]) -> [Option<IpAddr>; 2] {
-    let mut addresses = [None; 2];
-    for tuple in tuples {
-        if let Tuple::Ip(parts) = tuple {
-            for part in parts {
-                match part {
-                    IPTuple::SourceAddress(address) => addresses[0] = Some(*address),
-                    IPTuple::DestinationAddress(address) => addresses[1] = Some(*address),
-                    _ => {}
-                }
-            }
-        }
-    }
-    addresses
+    connections::forget(|sent, answered| {
+        sent.destination_port == Some(ESP_IN_UDP_PORT) && sent.source != answered.destination
+    })
 }
 
 /// Removes the exemption of `member`, if there is one.
 pub(super) fn remove(member: &str) -> Result<(), GuardError> {
-    remove_table(&own_table(member))
+    remove_table(TableFamily::Inet, &own_table(member))
 }
 
 fn own_table(member: &str) -> String {
@@ -160,6 +88,7 @@ fn ruleset(table: &str, mark: u32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::guard::nft;
     use crate::own_network::in_own_network;
 
     #[test]

@@ -5,10 +5,8 @@ use super::BANK;
 /// Why routes or rules could not be changed.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
-    /// The kernel's routing socket cannot be opened.
     #[error("routing: the kernel's netlink socket cannot be opened")]
     Open(#[source] std::io::Error),
-    /// Not enough privileges.
     #[error(
         "routing: the kernel refused to {action} for lack of privileges; run as root or with the \
          capability CAP_NET_ADMIN"
@@ -16,10 +14,8 @@ pub enum NetworkError {
     Forbidden { action: String },
     #[error("routing: the kernel refused to {action}: {cause}")]
     Refused { action: String, cause: String },
-    /// A protected interface is not there.
     #[error("interfaces: there is no interface `{0}`; name one that `ip link` shows")]
     NoInterface(String),
-    /// A protected interface is a tunnel that encrypts.
     #[error(
         "interfaces: `{interface}` is a tunnel that encrypts by itself ({kind}), and its packets would be \
          encrypted twice; name the interface that the group's traffic takes without the tunnel"
@@ -39,12 +35,10 @@ pub enum NetworkError {
         /// The key server's address.
         remote: std::net::IpAddr,
     },
-    /// Somebody deleted our TUN device.
     #[error(
         "the device `{0}` was deleted while the member ran; nothing is encrypted until the member starts again"
     )]
     DeviceGone(String),
-    /// The policy needs more rules than there are preferences for.
     #[error(
         "routing: the policy needs {0} routing rules, more than {BANK}; summarise its networks"
     )]

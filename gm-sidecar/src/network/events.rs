@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use netlink_sys::{AsyncSocket, AsyncSocketExt, TokioSocket, protocols::NETLINK_ROUTE};
 
+use crate::netlink;
+
 /// Links; addresses, routes, rules and switches of IPv4 and of IPv6: `RTNLGRP_…` of the kernel's `linux/rtnetlink.h`.
 const GROUPS: [u32; 9] = [1, 5, 7, 8, 24, 9, 11, 19, 25];
 
@@ -26,13 +28,8 @@ pub struct NetworkEvents {
 impl NetworkEvents {
     /// Listens from now on. Needs a tokio runtime.
     pub fn listen() -> io::Result<Self> {
-        let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
-        socket.socket_mut().bind_auto()?;
-        for group in GROUPS {
-            socket.socket_mut().add_membership(group)?;
-        }
         Ok(Self {
-            socket,
+            socket: netlink::subscribe(NETLINK_ROUTE, &GROUPS)?,
             due: None,
             paid: Instant::now(),
         })

@@ -4,11 +4,12 @@
 //! it. Registrations come to that port as well. The member's own list names the key servers for which it leaves them
 //! unencrypted, and these packets go on to where they are addressed.
 
+use gm_core::ip::protocol::UDP;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{Origin, TrafficPlan, Treatment};
 
 use super::routing_plan::{Host, MAIN_TABLE, Names, Rule};
-use super::transit::{ESP_IN_UDP_PORT, UDP};
+use super::transit::ESP_IN_UDP_PORT;
 
 /// Rules that come before those by which packets in transit are taken in.
 pub(super) fn rules(plan: &TrafficPlan, names: &Names, host: &Host) -> Vec<Rule> {

@@ -8,9 +8,12 @@ mod links;
 mod next_hops;
 mod routing;
 
+use std::net::IpAddr;
+
 use futures::{Stream, TryStreamExt};
+use libc::{EACCES, EAFNOSUPPORT, EPERM};
 use rtnetlink::Handle;
-use rtnetlink::packet_route::route::RouteProtocol;
+use rtnetlink::packet_route::route::{RouteAddress, RouteProtocol};
 
 use super::NetworkError;
 
@@ -19,15 +22,6 @@ const PROTOCOL: RouteProtocol = RouteProtocol::Other(179);
 
 /// Index of the loopback interface in every network namespace.
 const LOOPBACK: u32 = 1;
-
-/// The kernel's error numbers that mean "already as wanted".
-const EEXIST: i32 = 17;
-const ENOENT: i32 = 2;
-const ESRCH: i32 = 3;
-const ENODEV: i32 = 19;
-const EPERM: i32 = 1;
-const EACCES: i32 = 13;
-const EAFNOSUPPORT: i32 = 97;
 
 pub(super) struct Kernel {
     handle: Handle,
@@ -61,16 +55,19 @@ fn number(error: &rtnetlink::Error) -> Option<i32> {
 }
 
 fn refused(action: String, error: &rtnetlink::Error) -> NetworkError {
-    match number(error) {
-        Some(EPERM | EACCES) => NetworkError::Forbidden { action },
-        Some(code) => NetworkError::Refused {
-            action,
-            cause: std::io::Error::from_raw_os_error(code).to_string(),
-        },
-        None => NetworkError::Refused {
-            action,
-            cause: error.to_string(),
-        },
+    let cause = match number(error) {
+        Some(EPERM | EACCES) => return NetworkError::Forbidden { action },
+        Some(code) => std::io::Error::from_raw_os_error(code).to_string(),
+        None => error.to_string(),
+    };
+    NetworkError::Refused { action, cause }
+}
+
+fn ip_address(address: &RouteAddress) -> Option<IpAddr> {
+    match *address {
+        RouteAddress::Inet(address) => Some(address.into()),
+        RouteAddress::Inet6(address) => Some(address.into()),
+        _ => None,
     }
 }
 

@@ -19,9 +19,7 @@ use super::ways::Ways;
 use super::{closed, forwarded_registrations, transit};
 use crate::guard::{fragment_mark, fragments_are_marked};
 
-/// Number of the kernel's main table.
 pub(super) const MAIN_TABLE: u32 = 254;
-/// Number of the kernel's local table.
 pub(super) const LOCAL_TABLE: u32 = 255;
 
 /// Protocols whose first four octets are ports, as the kernel's routing rules understand them.
@@ -245,10 +243,8 @@ fn list(
             ..Rule::new(family, names.table)
         });
     }
-    let elsewhere = host
-        .elsewhere
-        .iter()
-        .filter(|network| family_of(**network) == family);
+    let elsewhere = host.elsewhere.iter();
+    let elsewhere = elsewhere.filter(|network| everything(family).contains(*network));
     rules.extend(elsewhere.map(|network| Rule {
         destination: Some(*network),
         ..Rule::new(family, MAIN_TABLE)
@@ -258,11 +254,8 @@ fn list(
         .filter(|(_, selector)| selector.family() == family);
     for (protect, selector) in entries {
         let table = if protect { names.table } else { MAIN_TABLE };
-        rules.extend(entry_rules(
-            selector,
-            table,
-            &sources(selector, host, exactly),
-        ));
+        let sources = sources(selector, host, exactly);
+        rules.extend(entry_rules(selector, table, &sources));
     }
     if plan.closed {
         rules.extend(closed::rules(plan, names, host, family, exactly));
@@ -372,13 +365,6 @@ fn parts(network: IpNet, others: &[IpNet]) -> Vec<IpNet> {
             .flat_map(|half| parts(half, &inside))
             .collect(),
         _ => vec![network],
-    }
-}
-
-fn family_of(network: IpNet) -> Family {
-    match network {
-        IpNet::V4(_) => Family::V4,
-        IpNet::V6(_) => Family::V6,
     }
 }
 

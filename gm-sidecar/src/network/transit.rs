@@ -1,7 +1,7 @@
 //! Encrypted packets that are addressed to hosts behind a gateway: it must open them, and pass on those for others.
 
 use gm_core::ip::Family;
-use gm_core::ip::protocol::ESP;
+use gm_core::ip::protocol::{ESP, UDP};
 use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::spd::AddressRange;
 use ipnet::IpNet;
@@ -10,7 +10,6 @@ use super::routing_plan::{Host, MAIN_TABLE, Names, Route, RouteKind, RoutingPlan
 
 /// UDP port of ESP in UDP (RFC 3948 §2.1).
 pub(super) const ESP_IN_UDP_PORT: u16 = 4500;
-pub(super) const UDP: u8 = 17;
 
 /// The rules for encrypted packets that come in by protected interfaces.
 pub(super) fn rules(plan: &TrafficPlan, names: &Names, host: &Host, family: Family) -> Vec<Rule> {

@@ -16,7 +16,6 @@ const BY_THE_KERNEL: [&str; 9] = [
 
 /// Names and kinds of the tunnel devices here that are not `own`, such as `wg0 (wireguard)`. Needs a tokio runtime and
 /// changes nothing.
-/// Errors: [`NetworkError`] when the kernel does not tell.
 pub async fn other_tunnels(own: &str) -> Result<Vec<String>, NetworkError> {
     let links = Kernel::open()?.links().await?;
     let mut found: Vec<String> = links
@@ -73,7 +72,7 @@ pub(super) fn name(link: &LinkMessage) -> Option<&str> {
         })
 }
 
-fn kind(link: &LinkMessage) -> Option<&InfoKind> {
+pub(super) fn kind(link: &LinkMessage) -> Option<&InfoKind> {
     let kinds = link
         .attributes
         .iter()

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use super::{Means, Question};
-use crate::guard::{GuardError, Inspection, nft, remove_table, without};
+use crate::guard::{GuardError, Inspection, TableFamily, commit, list, remove_table, without};
 
 /// Beginning of the names of our tables; the number of the process follows. No member's table begins like that.
 const TABLE: &str = "getvpn-reach-";
@@ -22,30 +22,27 @@ pub(super) struct Watch {
 impl Watch {
     /// Counts from now on.
     pub(super) fn new(question: &Question, device: &str) -> Result<Self, GuardError> {
-        let tables = nft(&["list", "tables", "inet"], "")?;
-        let listing = String::from_utf8_lossy(&tables.stdout);
+        let listing = list(&["tables", "inet"])?;
         let runs = |process: &str| Path::new("/proc").join(process).exists();
         for table in abandoned(&listing, runs) {
-            remove_table(table)?;
+            remove_table(TableFamily::Inet, table)?;
         }
         // Several programs may ask at once.
         let table = format!("{TABLE}{}", std::process::id());
-        nft(&["-f", "-"], &rules(&table, question, device))?;
+        commit(&rules(&table, question, device))?;
         Ok(Self { table })
     }
 
     pub(super) fn packets(&self) -> Result<u64, GuardError> {
-        let output = nft(&["list", "table", "inet", &self.table], "")?;
-        let listing = String::from_utf8_lossy(&output.stdout);
-        let counters = Inspection::parse(&listing).counters;
-        Ok(counters.values().sum())
+        let listing = list(&["table", "inet", &self.table])?;
+        Ok(Inspection::parse(&listing).counters.values().sum())
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
         // Rules that stay behind only count, and the next program removes them.
-        if let Err(error) = remove_table(&self.table) {
+        if let Err(error) = remove_table(TableFamily::Inet, &self.table) {
             tracing::debug!(%error, "cannot remove the rules that count packets");
         }
     }
@@ -101,6 +98,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::guard::nft;
     use crate::own_network::{in_own_network, ip};
 
     fn question(target: &str, means: Means) -> Question {

@@ -7,67 +7,40 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 
 use crds::services::{ServiceProtocol, Services};
-use netlink_packet_core::NLM_F_DUMP;
-use netlink_packet_netfilter::conntrack::{
-    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Tuple,
-};
-use netlink_packet_netfilter::{NetfilterMessageInner, NetfilterProtoFamily};
-use netlink_sys::Socket;
+use netlink_packet_netfilter::conntrack::Protocol;
 
-use crate::netfilter::{self, connect, receive, send};
+use crate::netfilter::connections;
 
 /// Endpoints by the address and port that clients send to.
 type Places = BTreeMap<SocketAddr, BTreeSet<SocketAddr>>;
-
-/// A connection as the kernel remembers it.
-struct Connection {
-    /// What its client sends, as the kernel wrote it.
-    original: Vec<Tuple>,
-    /// Where that goes to.
-    place: SocketAddr,
-    endpoint: SocketAddr,
-}
 
 /// Forgets UDP connections to places of `services`, or of those `before` them, that lead to none of its endpoints. Answers
 /// how many.
 pub(super) fn forget_stale(before: &Services, services: &Services) -> io::Result<usize> {
     let mut places = Places::new();
-    for (services, still) in [(before, false), (services, true)] {
-        note_places(&mut places, services, still);
-    }
+    note_places(&mut places, before, false);
+    note_places(&mut places, services, true);
     if places.is_empty() {
         return Ok(0);
     }
-    let socket = connect()?;
-    let mut stale = udp_connections(&socket)?;
-    stale.retain(|connection| {
-        places
-            .get(&connection.place)
-            .is_some_and(|endpoints| !endpoints.contains(&connection.endpoint))
-    });
-    for connection in &stale {
-        forget(&socket, connection)?;
-    }
-    Ok(stale.len())
+    connections::forget(|sent, answered| {
+        let place = sent.destination.zip(sent.destination_port);
+        let endpoints = place.and_then(|place| places.get(&place.into()));
+        let both = endpoints.zip(answered.source.zip(answered.source_port));
+        sent.protocol == Some(Protocol::Udp)
+            && both.is_some_and(|(endpoints, endpoint)| !endpoints.contains(&endpoint.into()))
+    })
 }
 
 /// Adds where clients of UDP Services send to; with `still`, also the endpoints.
 fn note_places(places: &mut Places, services: &Services, still: bool) {
     for service in &services.services {
-        for port in &service.ports {
-            if port.protocol != ServiceProtocol::Udp {
-                continue;
-            }
-            let nodes = port.node_port.map(|node_port| {
-                let nodes = services.node_addresses.iter();
-                nodes.map(move |address| SocketAddr::new(*address, node_port))
-            });
-            let own = service.addresses.iter();
-            let own = own.map(|address| SocketAddr::new(*address, port.port));
-            for place in own.chain(nodes.into_iter().flatten()) {
+        let ports = service.ports.iter();
+        for port in ports.filter(|port| port.protocol == ServiceProtocol::Udp) {
+            for place in super::places(services, service, port) {
                 let endpoints = places.entry(place).or_default();
                 if still {
                     let known = port.endpoints.iter();
@@ -78,85 +51,10 @@ fn note_places(places: &mut Places, services: &Services, still: bool) {
     }
 }
 
-fn udp_connections(socket: &Socket) -> io::Result<Vec<Connection>> {
-    let all = ConntrackMessage::Get(Vec::new());
-    send(socket, NetfilterProtoFamily::Unspec, all, NLM_F_DUMP)?;
-    let mut connections = Vec::new();
-    receive(socket, |message| {
-        if let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner {
-            connections.extend(connection(attributes));
-        }
-    })?;
-    Ok(connections)
-}
-
-fn forget(socket: &Socket, connection: &Connection) -> io::Result<()> {
-    let family = if connection.place.is_ipv4() {
-        NetfilterProtoFamily::IPv4
-    } else {
-        NetfilterProtoFamily::IPv6
-    };
-    netfilter::forget(socket, family, connection.original.clone())
-}
-
-/// A connection of UDP; `None` for others.
-fn connection(attributes: Vec<ConntrackAttribute>) -> Option<Connection> {
-    let (mut original, mut reply) = (None, None);
-    for attribute in attributes {
-        match attribute {
-            ConntrackAttribute::CtaTupleOrig(tuples) => original = Some(tuples),
-            ConntrackAttribute::CtaTupleReply(tuples) => reply = Some(tuples),
-            _ => {}
-        }
-    }
-    let (original, reply) = (original?, reply?);
-    Some(Connection {
-        place: udp_ends(&original)?.1,
-        endpoint: udp_ends(&reply)?.0,
-        original,
-    })
-}
-
-/// Source and destination, if it is UDP.
-fn udp_ends(tuples: &[Tuple]) -> Option<(SocketAddr, SocketAddr)> {
-    let mut addresses: [Option<IpAddr>; 2] = [None; 2];
-    let mut ports: [Option<u16>; 2] = [None; 2];
-    let mut protocol = None;
-    for tuple in tuples {
-        match tuple {
-            Tuple::Ip(parts) => {
-                for part in parts {
-                    match part {
-                        IPTuple::SourceAddress(address) => addresses[0] = Some(*address),
-                        IPTuple::DestinationAddress(address) => addresses[1] = Some(*address),
-                        _ => {}
-                    }
-                }
-            }
-            Tuple::Proto(parts) => {
-                for part in parts {
-                    match part {
-                        ProtoTuple::Protocol(number) => protocol = Some(*number),
-                        ProtoTuple::SourcePort(port) => ports[0] = Some(*port),
-                        ProtoTuple::DestinationPort(port) => ports[1] = Some(*port),
-                        _ => {}
-                    }
-                }
-            }
-            _ => {}
-        }
-    }
-    let [source, destination] = [0, 1].map(|end| {
-        let (address, port) = (addresses[end]?, ports[end]?);
-        Some(SocketAddr::new(address, port))
-    });
-    (protocol == Some(Protocol::Udp)).then_some((source?, destination?))
-}
-
 #[cfg(test)]
 mod tests {
     use std::io::{Read, Write};
-    use std::net::{TcpListener, TcpStream, UdpSocket};
+    use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
     use std::time::Duration;
 
     use crds::services::{Endpoint, EndpointState, Service, ServicePort};

@@ -6,10 +6,10 @@ use futures::StreamExt;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::AddressMessage;
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteType};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 
 use super::routing::{destination_of, table_of};
-use super::{Kernel, LOOPBACK, PROTOCOL, collect, refused};
+use super::{Kernel, LOOPBACK, PROTOCOL, collect, ip_address, refused};
 use crate::network::NetworkError;
 use crate::network::interface_address::own_end;
 use crate::network::routing_plan::{Host, MAIN_TABLE, is_link_local, without_protected};
@@ -22,10 +22,7 @@ impl Kernel {
         &self,
         interfaces: &[String],
     ) -> Result<(Host, usize), NetworkError> {
-        let mut indices = Vec::new();
-        for interface in interfaces {
-            indices.push(self.index_of(interface).await?);
-        }
+        let indices = self.indices_of(interfaces).await?;
         let found = collect(self.handle.address().get().execute(), "show addresses").await?;
         let (addresses, other_addresses) = found
             .iter()
@@ -35,7 +32,7 @@ impl Kernel {
             });
         let alone =
             |known: Vec<(u32, IpAddr)>| known.into_iter().map(|(_, address)| address).collect();
-        let (mut ways, mut ours) = (Vec::new(), 0);
+        let (mut ways, mut ours) = (Vec::<Way>::new(), 0);
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             for route in self.routes(family).await? {
                 ours += usize::from(route.header.protocol == PROTOCOL);
@@ -45,16 +42,12 @@ impl Kernel {
             }
         }
         // Default routes say nothing about where a network is.
-        let (mut elsewhere, mut protected) = (Vec::new(), Vec::new());
-        for way in ways.iter().filter(|way| way.network.prefix_len() != 0) {
-            let networks = if way.elsewhere {
-                &mut elsewhere
-            } else {
-                &mut protected
-            };
-            networks.push(way.network);
-        }
-        let mut elsewhere = without_protected(&elsewhere, &protected);
+        let networks = |elsewhere: bool| -> Vec<_> {
+            let leading_there = ways.iter().filter(|way| way.elsewhere == elsewhere);
+            let networks = leading_there.map(|way| way.network);
+            networks.filter(|it| it.prefix_len() != 0).collect()
+        };
+        let mut elsewhere = without_protected(&networks(true), &networks(false));
         elsewhere.sort_unstable();
         elsewhere.dedup();
         let host = Host {
@@ -101,12 +94,7 @@ impl Kernel {
             .attributes
             .iter()
             .find_map(|attribute| match attribute {
-                RouteAttribute::PrefSource(RouteAddress::Inet(address)) => {
-                    Some(IpAddr::V4(*address))
-                }
-                RouteAttribute::PrefSource(RouteAddress::Inet6(address)) => {
-                    Some(IpAddr::V6(*address))
-                }
+                RouteAttribute::PrefSource(address) => ip_address(address),
                 _ => None,
             });
         source.ok_or_else(|| NetworkError::Refused {

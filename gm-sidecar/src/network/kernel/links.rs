@@ -1,15 +1,16 @@
 //! Interfaces: what they are, and the few settings of theirs that are ours to make.
 
 use futures::StreamExt;
+use libc::{ENODEV, ENOENT};
 use rtnetlink::LinkUnspec;
 use rtnetlink::packet_core::{DefaultNla, Emitable, NLA_F_NESTED};
 use rtnetlink::packet_route::link::{
-    AfSpecInet, AfSpecUnspec, InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    AfSpecInet, AfSpecUnspec, InfoKind, LinkAttribute, LinkFlags, LinkMessage,
 };
 
-use super::{ENODEV, ENOENT, Kernel, collect, number, refused, settle};
+use super::{Kernel, collect, number, refused, settle};
 use crate::network::NetworkError;
-use crate::network::tunnels::name;
+use crate::network::tunnels::{kind, name};
 
 /// Switches of one device, by number (`linux/if_link.h`, `linux/ip.h`).
 const IFLA_INET_CONF: u16 = 1;
@@ -18,6 +19,17 @@ const DEVCONF_RP_FILTER: u16 = 8;
 impl Kernel {
     pub(in crate::network) async fn index_of(&self, interface: &str) -> Result<u32, NetworkError> {
         Ok(self.link(interface).await?.header.index)
+    }
+
+    pub(in crate::network) async fn indices_of(
+        &self,
+        interfaces: &[String],
+    ) -> Result<Vec<u32>, NetworkError> {
+        let mut indices = Vec::new();
+        for interface in interfaces {
+            indices.push(self.index_of(interface).await?);
+        }
+        Ok(indices)
     }
 
     pub(in crate::network) async fn mtu_of(&self, interface: &str) -> Result<u32, NetworkError> {
@@ -108,11 +120,8 @@ impl Kernel {
         switch.emit(&mut nested);
         let switches = AfSpecInet::Other(DefaultNla::new(IFLA_INET_CONF | NLA_F_NESTED, nested));
         let mut message = LinkUnspec::new_with_index(device).build();
-        message
-            .attributes
-            .push(LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![
-                switches,
-            ])]));
+        let of_families = LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet(vec![switches])]);
+        message.attributes.push(of_families);
         let set = self.handle.link().set(message).execute().await;
         settle(set, &[], || {
             format!("relax the reverse-path check of device {device}")
@@ -126,11 +135,7 @@ impl Kernel {
             Err(NetworkError::NoInterface(_)) => return Ok(()),
             Err(error) => return Err(error),
         };
-        let is_tun = link.attributes.iter().any(|attribute| {
-            matches!(attribute, LinkAttribute::LinkInfo(info)
-                if info.iter().any(|item| matches!(item, LinkInfo::Kind(InfoKind::Tun))))
-        });
-        if !is_tun {
+        if kind(&link) != Some(&InfoKind::Tun) {
             return Ok(());
         }
         let deleted = self.handle.link().del(link.header.index).execute().await;

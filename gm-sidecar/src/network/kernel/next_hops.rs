@@ -3,10 +3,10 @@
 use std::net::IpAddr;
 
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
 
-use super::Kernel;
 use super::routing::table_of;
+use super::{Kernel, ip_address};
 use crate::network::NetworkError;
 use crate::network::routing_plan::{MAIN_TABLE, is_link_local};
 
@@ -29,8 +29,7 @@ impl Kernel {
 /// The next hops of a route, which may have several.
 fn gateways(route: &RouteMessage) -> Vec<IpAddr> {
     let gateway = |attribute: &RouteAttribute| match attribute {
-        RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
-        RouteAttribute::Gateway(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
+        RouteAttribute::Gateway(address) => ip_address(address),
         _ => None,
     };
     let several = route

@@ -1,20 +1,19 @@
 //! Our routing rules and routes: made, found again and removed.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 
 use gm_core::ip::Family;
 use ipnet::IpNet;
+use libc::{EAFNOSUPPORT, EEXIST, ENODEV, ENOENT, ESRCH};
 use rtnetlink::IpVersion;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteScope, RouteType,
+    RouteAttribute, RouteFlags, RouteMessage, RouteScope, RouteType,
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
 
-use super::{
-    EAFNOSUPPORT, EEXIST, ENODEV, ENOENT, ESRCH, Kernel, LOOPBACK, PROTOCOL, collect, settle,
-};
+use super::{Kernel, LOOPBACK, PROTOCOL, collect, ip_address, settle};
 use crate::network::NetworkError;
 use crate::network::routing_plan::{Route, RouteKind, Rule};
 
@@ -53,12 +52,9 @@ impl Kernel {
         tun: u32,
     ) -> Result<(), NetworkError> {
         let request = self.handle.route().add(route_message(route, tun)).replace();
-        settle(request.execute().await, &[EAFNOSUPPORT], || {
-            format!(
-                "add a route to {} in table {}",
-                route.destination, route.table
-            )
-        })
+        let (destination, table) = (route.destination, route.table);
+        let action = || format!("add a route to {destination} in table {table}");
+        settle(request.execute().await, &[EAFNOSUPPORT], action)
     }
 
     pub(in crate::network) async fn delete_route(
@@ -67,16 +63,10 @@ impl Kernel {
         tun: u32,
     ) -> Result<(), NetworkError> {
         let request = self.handle.route().del(route_message(route, tun));
-        settle(
-            request.execute().await,
-            &[ESRCH, ENODEV, EAFNOSUPPORT],
-            || {
-                format!(
-                    "delete the route to {} in table {}",
-                    route.destination, route.table
-                )
-            },
-        )
+        let (destination, table) = (route.destination, route.table);
+        let action = || format!("delete the route to {destination} in table {table}");
+        let deleted = request.execute().await;
+        settle(deleted, &[ESRCH, ENODEV, EAFNOSUPPORT], action)
     }
 
     /// Removes every rule and route that carries our protocol number, and whatever is in `table` and the next one.
@@ -177,7 +167,10 @@ fn has_preference(rule: &RuleMessage, range: &Range<u32>) -> bool {
 
 fn rule_message(rule: &Rule, preference: u32) -> RuleMessage {
     let mut message = RuleMessage::default();
-    message.header.family = address_family(rule.family);
+    message.header.family = match rule.family {
+        Family::V4 => AddressFamily::Inet,
+        Family::V6 => AddressFamily::Inet6,
+    };
     let attributes = &mut message.attributes;
     attributes.push(RuleAttribute::Priority(preference));
     message.header.action = match rule.onward {
@@ -194,32 +187,22 @@ fn rule_message(rule: &Rule, preference: u32) -> RuleMessage {
     attributes.push(RuleAttribute::Protocol(PROTOCOL));
     attributes.extend(rule.mark.map(RuleAttribute::FwMark));
     attributes.extend(rule.input_interface.clone().map(RuleAttribute::Iifname));
-    attributes.extend(
-        rule.protocol
-            .map(|number| RuleAttribute::IpProtocol(IpProtocol::from(number))),
-    );
-    let range = |(start, end)| RulePortRange { start, end };
-    attributes.extend(
-        rule.source_ports
-            .map(range)
-            .map(RuleAttribute::SourcePortRange),
-    );
-    attributes.extend(
-        rule.destination_ports
-            .map(range)
-            .map(RuleAttribute::DestinationPortRange),
-    );
+    let protocol = rule.protocol.map(IpProtocol::from);
+    attributes.extend(protocol.map(RuleAttribute::IpProtocol));
+    if let Some((start, end)) = rule.source_ports {
+        attributes.push(RuleAttribute::SourcePortRange(RulePortRange { start, end }));
+    }
+    if let Some((start, end)) = rule.destination_ports {
+        let ports = RulePortRange { start, end };
+        attributes.push(RuleAttribute::DestinationPortRange(ports));
+    }
     if let Some(network) = rule.source {
         message.header.src_len = network.prefix_len();
-        message
-            .attributes
-            .push(RuleAttribute::Source(network.addr()));
+        attributes.push(RuleAttribute::Source(network.addr()));
     }
     if let Some(network) = rule.destination {
         message.header.dst_len = network.prefix_len();
-        message
-            .attributes
-            .push(RuleAttribute::Destination(network.addr()));
+        attributes.push(RuleAttribute::Destination(network.addr()));
     }
     message
 }
@@ -241,42 +224,21 @@ fn route_message(route: &Route, tun: u32) -> RouteMessage {
         RouteKind::NextRule => (RouteType::Throw, RouteScope::Universe, None),
         RouteKind::Refused => (RouteType::Prohibit, RouteScope::Universe, None),
     };
-    if route.kind == RouteKind::Refused {
-        message
-            .attributes
-            .push(RouteAttribute::Priority(LAST_RESORT));
-    }
     message.header.kind = kind;
     message.header.scope = scope;
-    message.attributes.push(RouteAttribute::Table(route.table));
-    message.attributes.extend(device.map(RouteAttribute::Oif));
+    let attributes = &mut message.attributes;
+    if route.kind == RouteKind::Refused {
+        attributes.push(RouteAttribute::Priority(LAST_RESORT));
+    }
+    attributes.push(RouteAttribute::Table(route.table));
+    attributes.extend(device.map(RouteAttribute::Oif));
     if route.destination.prefix_len() != 0 {
-        message
-            .attributes
-            .push(RouteAttribute::Destination(route_address(
-                route.destination.addr(),
-            )));
+        attributes.push(RouteAttribute::Destination(route.destination.addr().into()));
     }
     if let Some(source) = route.preferred_source {
-        message
-            .attributes
-            .push(RouteAttribute::PrefSource(route_address(source)));
+        attributes.push(RouteAttribute::PrefSource(source.into()));
     }
     message
-}
-
-fn route_address(address: IpAddr) -> RouteAddress {
-    match address {
-        IpAddr::V4(address) => RouteAddress::Inet(address),
-        IpAddr::V6(address) => RouteAddress::Inet6(address),
-    }
-}
-
-fn address_family(family: Family) -> AddressFamily {
-    match family {
-        Family::V4 => AddressFamily::Inet,
-        Family::V6 => AddressFamily::Inet6,
-    }
 }
 
 /// The network that a route leads to.
@@ -285,8 +247,7 @@ pub(super) fn destination_of(route: &RouteMessage) -> Option<IpNet> {
         .attributes
         .iter()
         .find_map(|attribute| match attribute {
-            RouteAttribute::Destination(RouteAddress::Inet(address)) => Some((*address).into()),
-            RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some((*address).into()),
+            RouteAttribute::Destination(address) => ip_address(address),
             _ => None,
         });
     // A default route names no address.

@@ -1,0 +1,95 @@
+//! The connections that the kernel tracks.
+
+use std::io;
+use std::net::IpAddr;
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
+use netlink_packet_netfilter::conntrack::{
+    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Tuple,
+};
+use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
+
+use super::{connect, send};
+use crate::netlink::receive;
+
+/// The packets of one direction of a connection, as far as the kernel tells.
+#[derive(Default)]
+pub(crate) struct Packets {
+    pub(crate) protocol: Option<Protocol>,
+    pub(crate) source: Option<IpAddr>,
+    pub(crate) destination: Option<IpAddr>,
+    pub(crate) source_port: Option<u16>,
+    pub(crate) destination_port: Option<u16>,
+}
+
+impl Packets {
+    fn read(tuples: &[Tuple]) -> Self {
+        let mut packets = Self::default();
+        for tuple in tuples {
+            match tuple {
+                Tuple::Ip(parts) => parts.iter().for_each(|part| match *part {
+                    IPTuple::SourceAddress(address) => packets.source = Some(address),
+                    IPTuple::DestinationAddress(address) => packets.destination = Some(address),
+                    _ => {}
+                }),
+                Tuple::Proto(parts) => parts.iter().for_each(|part| match *part {
+                    ProtoTuple::Protocol(number) => packets.protocol = Some(number),
+                    ProtoTuple::SourcePort(port) => packets.source_port = Some(port),
+                    ProtoTuple::DestinationPort(port) => packets.destination_port = Some(port),
+                    _ => {}
+                }),
+                _ => {}
+            }
+        }
+        packets
+    }
+}
+
+/// Has the kernel forget every connection that `is_stale`, by what its client sends and what is answered. Answers how many
+/// there were.
+pub(crate) fn forget(is_stale: impl Fn(&Packets, &Packets) -> bool) -> io::Result<usize> {
+    let socket = connect()?;
+    let all = ConntrackMessage::Get(Vec::new());
+    send(&socket, NetfilterProtoFamily::Unspec, all, NLM_F_DUMP)?;
+    let mut stale = Vec::new();
+    receive(&socket, |message| {
+        if let Some((original, reply)) = directions(message)
+            && let sent = Packets::read(&original)
+            && let Some(source) = sent.source
+            && is_stale(&sent, &Packets::read(&reply))
+        {
+            stale.push((source, original));
+        }
+    })?;
+    let count = stale.len();
+    for (source, original) in stale {
+        let family = match source {
+            IpAddr::V4(_) => NetfilterProtoFamily::IPv4,
+            IpAddr::V6(_) => NetfilterProtoFamily::IPv6,
+        };
+        let delete = ConntrackMessage::Delete(vec![ConntrackAttribute::CtaTupleOrig(original)]);
+        send(&socket, family, delete, NLM_F_ACK)?;
+        match receive::<NetfilterMessage>(&socket, drop) {
+            // One that ended by itself is forgotten already.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            other => other?,
+        }
+    }
+    Ok(count)
+}
+
+/// What the client of a connection sends and what is answered, as the kernel wrote them.
+fn directions(message: NetfilterMessage) -> Option<(Vec<Tuple>, Vec<Tuple>)> {
+    let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner else {
+        return None;
+    };
+    let (mut original, mut reply) = (None, None);
+    for attribute in attributes {
+        match attribute {
+            ConntrackAttribute::CtaTupleOrig(tuples) => original = Some(tuples),
+            ConntrackAttribute::CtaTupleReply(tuples) => reply = Some(tuples),
+            _ => {}
+        }
+    }
+    original.zip(reply)
+}
