@@ -17,6 +17,7 @@ use crds::member_config::{Complaint, MemberConfig};
 use gikev2::exchange::proposal::{IkeProposal, UnknownProposal};
 use gm_core::sad::Queues;
 use gm_core::spd::Selector;
+use zeroize::Zeroizing;
 
 pub(crate) use flow::selectors;
 pub use remains::Remains;
@@ -45,32 +46,28 @@ impl DerefMut for Config {
     }
 }
 
-/// Why a configuration cannot be used.
+/// Why a configuration cannot be used, or a file that it names.
 #[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The file cannot be read.
-    #[error("{}: cannot be read: {cause}", path.display())]
-    Unreadable {
-        path: PathBuf,
-        /// The operating system's reason.
-        cause: std::io::Error,
-    },
-    /// The text is no YAML, or holds an unknown or missing field.
-    #[error("{}: {message}", path.display())]
-    Malformed {
-        path: PathBuf,
-        /// Line, column and cause.
-        message: String,
-    },
-    /// A field holds a value that makes no sense.
-    #[error("{}: {field}: {problem}", path.display())]
-    Invalid {
-        path: PathBuf,
-        /// Path of the field, such as `groups[0].keyServers`.
-        field: String,
-        /// What is wrong and what to write instead.
-        problem: String,
-    },
+#[error("{}: {problem}", path.display())]
+pub struct ConfigError {
+    path: PathBuf,
+    /// What is wrong, in which line or field, and what to write instead.
+    problem: String,
+}
+
+impl ConfigError {
+    pub(crate) fn new(path: &Path, problem: impl ToString) -> Self {
+        Self {
+            path: path.to_owned(),
+            problem: problem.to_string(),
+        }
+    }
+}
+
+/// The text of a configuration, or of a file that it names.
+pub(crate) fn read(path: &Path) -> Result<Zeroizing<String>, ConfigError> {
+    let unreadable = |cause| ConfigError::new(path, format!("cannot be read: {cause}"));
+    runtime::text::read(path).map_err(unreadable)
 }
 
 /// What may protect a registration with this group.
@@ -97,28 +94,17 @@ fn check(said: &MemberConfig) -> Result<(), Complaint> {
 
 impl Config {
     /// Reads and checks the file at `path`.
-    /// Errors: [`ConfigError`], naming file, field and remedy.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = runtime::text::read(path).map_err(|cause| ConfigError::Unreadable {
-            path: path.to_owned(),
-            cause,
-        })?;
-        let mut config = Self::parse(&text, path)?;
+        let mut config = Self::parse(&read(path)?, path)?;
         config.base = path.parent().map(Path::to_owned).unwrap_or_default();
         Ok(config)
     }
 
     /// Parses and checks `text`; `path` is only named in errors.
     pub fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        let said: MemberConfig =
-            runtime::yaml::parse(text).map_err(|error| ConfigError::Malformed {
-                path: path.to_owned(),
-                message: error.to_string(),
-            })?;
-        check(&said).map_err(|complaint| ConfigError::Invalid {
-            path: path.to_owned(),
-            field: complaint.field,
-            problem: complaint.problem,
+        let said = runtime::yaml::parse(text).map_err(|error| ConfigError::new(path, error))?;
+        check(&said).map_err(|Complaint { field, problem }| {
+            ConfigError::new(path, format!("{field}: {problem}"))
         })?;
         Ok(Self {
             said,
@@ -126,7 +112,6 @@ impl Config {
         })
     }
 
-    /// Where the control socket is.
     pub fn control_socket(&self) -> PathBuf {
         let named = self.said.control_socket.clone();
         named.unwrap_or_else(|| PathBuf::from(format!("/run/getvpn/{}.sock", self.name)))
@@ -137,7 +122,6 @@ impl Config {
         self.base.join(file)
     }
 
-    /// Queues of the packet path.
     pub fn queues(&self) -> Queues {
         // The number was checked.
         Queues::new(self.packet_queues).unwrap_or(Queues::ONE)

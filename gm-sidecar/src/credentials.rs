@@ -1,7 +1,7 @@
 //! From the configuration's files to what a membership needs: keys, certificates, identities.
 
 use std::fmt::Display;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use gikev2::Secret;
@@ -12,48 +12,20 @@ use gikev2::exchange::identity::IdentityPattern;
 use gikev2::initiator::NatTraversal;
 use gikev2::wire::{IdType, Identification};
 use gm_core::member::{GdoiNames, GroupSettings, Protocol, Timing};
-use runtime::{pem, text};
+use runtime::pem;
 use zeroize::Zeroizing;
 
 use crate::config::{
-    self, CertificateFiles, Config, GroupConfig, IdentityConfig, IdentityKind, KeyProtocol,
-    proposals, selectors,
+    self, CertificateFiles, Config, ConfigError, GroupConfig, IdentityConfig, IdentityKind,
+    KeyProtocol, proposals, selectors,
 };
 
 /// Fewest octets of a pre-shared key.
 const SHORTEST_KEY: usize = 16;
 
-/// Why credentials cannot be used. Each message names the file.
-#[derive(Debug, thiserror::Error)]
-pub enum CredentialError {
-    /// A file cannot be read.
-    #[error("{}: cannot be read: {cause}", path.display())]
-    Unreadable {
-        path: PathBuf,
-        /// The operating system's reason.
-        cause: std::io::Error,
-    },
-    /// A file does not hold what it should.
-    #[error("{}: {problem}", path.display())]
-    Unusable {
-        path: PathBuf,
-        /// What is wrong and what to do.
-        problem: String,
-    },
-}
-
-impl CredentialError {
-    fn unusable(path: &Path, problem: impl ToString) -> Self {
-        Self::Unusable {
-            path: path.to_owned(),
-            problem: problem.to_string(),
-        }
-    }
-}
-
 /// The settings of every group of `config`, with its files read.
-/// Errors: [`CredentialError`] for the first file that cannot be used.
-pub fn group_settings(config: &Config) -> Result<Vec<GroupSettings>, CredentialError> {
+/// Errors: [`ConfigError`] for the first file that cannot be used.
+pub fn group_settings(config: &Config) -> Result<Vec<GroupSettings>, ConfigError> {
     config
         .groups
         .iter()
@@ -74,7 +46,7 @@ pub fn doubts(groups: &[GroupSettings], unix_time: u64) -> Vec<(u32, Certificate
     groups.iter().filter_map(doubt).collect()
 }
 
-fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, CredentialError> {
+fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, ConfigError> {
     let authentication = &group.authentication;
     let named = group.identity.as_ref().unwrap_or(&config.identity);
     let mut identity = identification(named);
@@ -86,7 +58,7 @@ fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Crede
         (_, Some(files)) => {
             let (own, key) = certificate(config, files)?;
             let chain_file = config.resolve(&files.chain_file);
-            let unusable = |error: &dyn Display| CredentialError::unusable(&chain_file, error);
+            let unusable = |error: &dyn Display| ConfigError::new(&chain_file, error);
             if named.kind == IdentityKind::DistinguishedName {
                 identity = own.distinguished_name().map_err(|error| unusable(&error))?;
             }
@@ -94,8 +66,7 @@ fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Crede
             if group.protocol == KeyProtocol::Gdoi {
                 let made = gdoi::phase1::Credentials::new(identity.clone(), &own, key.as_bytes());
                 let problem = "GDOI needs an RSA key of at least 2048 bits";
-                let unusable =
-                    |_| CredentialError::unusable(&config.resolve(&files.key_file), problem);
+                let unusable = |_| ConfigError::new(&config.resolve(&files.key_file), problem);
                 gdoi_certificate = Some(made.map_err(unusable)?);
             }
             Credentials::Certificate(own)
@@ -104,7 +75,7 @@ fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Crede
         (None, None) => {
             // The configuration was checked for this.
             let problem = "names no credentials";
-            return Err(CredentialError::unusable(&config.base, problem));
+            return Err(ConfigError::new(&config.base, problem));
         }
     };
     Ok(GroupSettings {
@@ -115,8 +86,7 @@ fn settings(config: &Config, group: &GroupConfig) -> Result<GroupSettings, Crede
         key_server_identities: group.key_server_identities.iter().map(pattern).collect(),
         credentials,
         gdoi_certificate,
-        proposals: proposals(group)
-            .map_err(|problem| CredentialError::unusable(&config.base, problem))?,
+        proposals: proposals(group).map_err(|problem| ConfigError::new(&config.base, problem))?,
         nat_traversal: match group.nat_traversal {
             config::NatTraversal::Auto => NatTraversal::Auto,
             config::NatTraversal::Required => NatTraversal::Required,
@@ -163,21 +133,17 @@ fn pattern(identity: &IdentityConfig) -> IdentityPattern {
     IdentityPattern::new(id_type(identity.kind), identity.value.as_bytes())
 }
 
-fn pre_shared_key(path: &Path) -> Result<Credentials, CredentialError> {
-    let text = read(path)?;
+fn pre_shared_key(path: &Path) -> Result<Credentials, ConfigError> {
+    let text = config::read(path)?;
     let digits: Zeroizing<String> = Zeroizing::new(text.split_whitespace().collect());
     let octets = hex::decode(digits.as_bytes())
         .map(Zeroizing::new)
-        .map_err(|_| CredentialError::unusable(path, "must hold hexadecimal digits only"))?;
+        .map_err(|_| ConfigError::new(path, "must hold hexadecimal digits only"))?;
     if octets.len() < SHORTEST_KEY {
-        return Err(CredentialError::unusable(
-            path,
-            format!(
-                "holds {} hexadecimal digits; a pre-shared key needs at least {}",
-                octets.len() * 2,
-                SHORTEST_KEY * 2
-            ),
-        ));
+        let (found, least) = (octets.len() * 2, SHORTEST_KEY * 2);
+        let problem =
+            format!("holds {found} hexadecimal digits; a pre-shared key needs at least {least}");
+        return Err(ConfigError::new(path, problem));
     }
     Ok(Credentials::PreSharedKey(Secret::from_slice(&octets)))
 }
@@ -186,15 +152,15 @@ fn pre_shared_key(path: &Path) -> Result<Credentials, CredentialError> {
 fn certificate(
     config: &Config,
     files: &CertificateFiles,
-) -> Result<(CertificateCredentials, Secret), CredentialError> {
+) -> Result<(CertificateCredentials, Secret), ConfigError> {
     let chain = certificates(&config.resolve(&files.chain_file))?;
     let key_file = config.resolve(&files.key_file);
-    let unusable_key = |error: &dyn Display| CredentialError::unusable(&key_file, error);
+    let unusable_key = |error: &dyn Display| ConfigError::new(&key_file, error);
     let key = pem::read_private_key(&key_file).map_err(|error| unusable_key(&error))?;
     let key = Secret::from_slice(Zeroizing::new(key).secret_der());
     let signer = PrivateKey::from_der(key.as_bytes()).map_err(|error| unusable_key(&error))?;
     let trust_file = config.resolve(&files.trust_file);
-    let unusable_trust = |error: &dyn Display| CredentialError::unusable(&trust_file, error);
+    let unusable_trust = |error: &dyn Display| ConfigError::new(&trust_file, error);
     let lists = pem::read_revocation_lists(&trust_file).map_err(|error| unusable_trust(&error))?;
     let trust_anchors = TrustAnchors::new(certificates(&trust_file)?)
         .and_then(|anchors| anchors.with_revocation_lists(lists.iter().map(|it| it.to_vec())))
@@ -207,17 +173,10 @@ fn certificate(
     Ok((own, key))
 }
 
-fn certificates(path: &Path) -> Result<Vec<Vec<u8>>, CredentialError> {
+fn certificates(path: &Path) -> Result<Vec<Vec<u8>>, ConfigError> {
     let found = pem::read_certificates(path);
-    let found = found.map_err(|error| CredentialError::unusable(path, error))?;
+    let found = found.map_err(|error| ConfigError::new(path, error))?;
     Ok(found.iter().map(|it| it.to_vec()).collect())
-}
-
-fn read(path: &Path) -> Result<Zeroizing<String>, CredentialError> {
-    text::read(path).map_err(|cause| CredentialError::Unreadable {
-        path: path.to_owned(),
-        cause,
-    })
 }
 
 #[cfg(test)]

@@ -33,6 +33,10 @@ pub mod renewal;
 pub mod runner;
 pub mod services;
 
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+
 /// One thread: the control side is never busy, and a single thread keeps its order plain.
 fn executor() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread()
@@ -46,4 +50,9 @@ async fn or_never<T>(future: Option<impl Future<Output = T>>) -> T {
         Some(future) => future.await,
         None => std::future::pending().await,
     }
+}
+
+/// Creates a directory, and those above it, for its owner alone.
+fn private_directory(path: &Path) -> std::io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(path)
 }

@@ -15,9 +15,10 @@ const KEPT: CapabilitySet = CapabilitySet::NET_ADMIN.union(CapabilitySet::NET_RA
 
 /// Why capabilities could not be given up.
 #[derive(Debug, thiserror::Error)]
-pub enum PrivilegeError {
-    #[error("privileges: the kernel refused to {action}")]
-    Refused { action: &'static str, source: Errno },
+#[error("privileges: the kernel refused to {action}")]
+pub struct PrivilegeError {
+    action: &'static str,
+    source: Errno,
 }
 
 /// Whether the process may change routes and firewall rules at all.
@@ -29,7 +30,7 @@ pub fn can_administer_network() -> bool {
 /// inherit the result, earlier ones would not.
 /// Errors: [`PrivilegeError`]. Nothing is gained in that case, and the member may go on.
 pub fn reduce() -> Result<(), PrivilegeError> {
-    let refused = |action| move |source| PrivilegeError::Refused { action, source };
+    let refused = |action| move |source| PrivilegeError { action, source };
     let before = capabilities(None).map_err(refused("show capabilities"))?;
     let kept = before.permitted.intersection(KEPT);
     for capability in CapabilitySet::all().difference(kept).iter() {

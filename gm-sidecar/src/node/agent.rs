@@ -1,9 +1,8 @@
 //! The agent of a node: runs the members of its pods, and keeps the network plugin in its place.
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -47,7 +46,6 @@ fn readiness() -> io::Result<SocketAddr> {
 }
 
 /// Asks the agent of this pod whether pods can start.
-/// Errors: Why not.
 pub fn check() -> Result<(), String> {
     let asked = || -> io::Result<Answer> {
         let stream = UnixStream::connect_addr(&readiness()?)?;
@@ -99,9 +97,7 @@ fn stop_without_successor() {
 
 impl Agent {
     fn start(chain: &Chain) -> io::Result<Arc<Self>> {
-        let mut builder = DirBuilder::new();
-        builder.recursive(true).mode(0o700);
-        builder.create(member_directories())?;
+        crate::private_directory(&member_directories())?;
         let agent = Arc::new(Self {
             members: Members::default(),
             chain: Mutex::new(Err("the agent takes over the node's members".to_owned())),

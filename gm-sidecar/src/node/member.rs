@@ -1,8 +1,7 @@
 //! One member of the node: a process in the network of its pod, started again when it ends.
 
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io::{BufRead, BufReader, PipeReader, Write};
-use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::process::{Child, Command};
 use std::sync::{Arc, Condvar, Mutex};
@@ -34,7 +33,7 @@ const GOODBYE: Duration = Duration::from_secs(3);
 
 /// A member under way.
 pub(super) struct Member {
-    progress: Progress,
+    pub(super) progress: Progress,
     thread: JoinHandle<()>,
 }
 
@@ -66,10 +65,7 @@ impl Member {
     pub(super) fn start(sandbox: Sandbox) -> Result<Self, String> {
         let directory = member_directories().join(&sandbox.id);
         if recorded(&directory).as_ref() != Some(&sandbox) {
-            let made = DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(&directory);
+            let made = crate::private_directory(&directory);
             let record = serde_json::to_vec(&sandbox).map_err(|error| error.to_string())?;
             made.and_then(|()| fs::write(directory.join(RECORD), record))
                 .map_err(|error| format!("{}: {error}", directory.display()))?;
@@ -81,10 +77,6 @@ impl Member {
         let state = Arc::clone(&progress.state);
         let thread = std::thread::spawn(move || watch_over(&sandbox, &directory, &state));
         Ok(Self { progress, thread })
-    }
-
-    pub(super) fn progress(&self) -> Progress {
-        self.progress.clone()
     }
 
     /// Lets the process run, and starts no other.

@@ -39,10 +39,10 @@ impl Members {
         }
         let id = sandbox.id.clone();
         if let Some(member) = state.all.get(&id) {
-            return Ok(member.progress());
+            return Ok(member.progress.clone());
         }
         let member = Member::start(sandbox)?;
-        Ok(state.all.entry(id).or_insert(member).progress())
+        Ok(state.all.entry(id).or_insert(member).progress.clone())
     }
 
     /// Ends the member of a network that goes.
@@ -127,7 +127,6 @@ impl Members {
         lock(&self.0).is_closed
     }
 
-    /// Ends all of them.
     pub(super) fn end_all(&self) {
         self.close();
         let all = std::mem::take(&mut lock(&self.0).all);

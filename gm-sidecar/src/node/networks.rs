@@ -1,8 +1,7 @@
 //! The networks of the node's pods: whose they are, and the way into them.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, File};
 use std::net::IpAddr;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use nix::sched::{CloneFlags, setns};
@@ -34,8 +33,7 @@ fn owners() -> PathBuf {
 
 /// Notes whose a network is, whether or not that pod has a member.
 pub(super) fn note_owner(id: &str, uid: &str) -> std::io::Result<()> {
-    let mut builder = DirBuilder::new();
-    builder.recursive(true).mode(0o700).create(owners())?;
+    crate::private_directory(&owners())?;
     fs::write(owners().join(id), uid)
 }
 

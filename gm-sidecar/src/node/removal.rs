@@ -1,5 +1,6 @@
 //! Whether the agent ends because getvpn is uninstalled, and not to make room for the next one.
 
+use std::error::Error;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
@@ -42,7 +43,7 @@ pub(super) fn is_removed(is_replaced: impl Fn() -> bool) -> bool {
             Ok(said) => return said == Said::Unknown && !is_replaced(),
             Err(error) => {
                 tracing::warn!(
-                    error,
+                    error = error.to_string(),
                     "cannot ask the API server whether getvpn is uninstalled"
                 );
                 return false;
@@ -65,54 +66,40 @@ fn judge(answer: &str) -> Said {
     }
 }
 
-fn ask() -> Result<String, String> {
+fn ask() -> Result<String, Box<dyn Error>> {
     let file = |name: &str| {
         let path = format!("{ACCOUNT}/{name}");
         std::fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))
     };
     let variable = |name: &str| std::env::var(name).map_err(|_| format!("{name} is not set"));
-    let (host, port) = (
-        variable("KUBERNETES_SERVICE_HOST")?,
-        variable("KUBERNETES_SERVICE_PORT")?,
-    );
-    let words = |error: &dyn std::fmt::Display| error.to_string();
-    let roots = tls::trust(&Path::new(ACCOUNT).join("ca.crt")).map_err(|error| words(&error))?;
+    let host = variable("KUBERNETES_SERVICE_HOST")?;
+    let port = variable("KUBERNETES_SERVICE_PORT")?;
+    let roots = tls::trust(&Path::new(ACCOUNT).join("ca.crt"))?;
     let config = ClientConfig::builder_with_provider(tls::provider())
-        .with_safe_default_protocol_versions()
-        .map_err(|error| words(&error))?
+        .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_no_client_auth();
-    let name = ServerName::try_from(host.clone()).map_err(|error| words(&error))?;
-    let connection =
-        ClientConnection::new(Arc::new(config), name).map_err(|error| words(&error))?;
-    let bracketed = if host.contains(':') {
-        format!("[{host}]")
+    let connection = ClientConnection::new(Arc::new(config), ServerName::try_from(host.clone())?)?;
+    let address = if host.contains(':') {
+        format!("[{host}]:{port}").parse()?
     } else {
-        host
+        format!("{host}:{port}").parse()?
     };
-    let address = format!("{bracketed}:{port}");
-    let address = address.parse().map_err(|error| words(&error))?;
-    let exchange = || -> std::io::Result<String> {
-        let stream = TcpStream::connect_timeout(&address, CONNECT)?;
-        stream.set_read_timeout(Some(CONNECT))?;
-        let mut stream = StreamOwned::new(connection, stream);
-        let (token, namespace) = (
-            file("token").map_err(std::io::Error::other)?,
-            file("namespace").map_err(std::io::Error::other)?,
-        );
-        write!(
-            stream,
-            "GET /apis/apps/v1/namespaces/{namespace}/daemonsets/{SERVICE_ACCOUNT} HTTP/1.0\r\nHost: {address}\r\nAuthorization: Bearer {}\r\nAccept: application/json\r\n\r\n",
-            token.trim()
-        )?;
-        let mut answer = Vec::new();
-        match stream.read_to_end(&mut answer) {
-            // Some close without a farewell.
-            Err(error) if error.kind() != std::io::ErrorKind::UnexpectedEof => Err(error),
-            _ => Ok(String::from_utf8_lossy(&answer).into_owned()),
-        }
-    };
-    exchange().map_err(|error| words(&error))
+    let stream = TcpStream::connect_timeout(&address, CONNECT)?;
+    stream.set_read_timeout(Some(CONNECT))?;
+    let mut stream = StreamOwned::new(connection, stream);
+    let (token, namespace) = (file("token")?, file("namespace")?);
+    write!(
+        stream,
+        "GET /apis/apps/v1/namespaces/{namespace}/daemonsets/{SERVICE_ACCOUNT} HTTP/1.0\r\nHost: {address}\r\nAuthorization: Bearer {}\r\nAccept: application/json\r\n\r\n",
+        token.trim()
+    )?;
+    let mut answer = Vec::new();
+    match stream.read_to_end(&mut answer) {
+        // Some close without a farewell.
+        Err(error) if error.kind() != std::io::ErrorKind::UnexpectedEof => Err(error.into()),
+        _ => Ok(String::from_utf8_lossy(&answer).into_owned()),
+    }
 }
 
 #[cfg(test)]

@@ -7,12 +7,12 @@ use crds::enrolment::{
     WatchRequest,
 };
 use crds::pod as place;
-use gm_core::member::{FailureKind, GroupSettings};
+use gm_core::member::FailureKind;
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
-use super::operator::{Operator, Unanswered};
+use super::operator::Operator;
 use super::{PodError, Surroundings, state, trust};
 use crate::config::Config;
 use crate::control::report::Report;
@@ -32,6 +32,9 @@ const LEAST_PERIOD: Duration = Duration::from_secs(1);
 const WAIT: Duration = Duration::from_secs(60);
 /// How old a certificate must be before a refusal makes us ask for another one.
 const REFUSED_AGE: Duration = Duration::from_secs(60);
+
+/// Why there is no configuration this time. It is only told, and another attempt follows.
+type Problem = Box<dyn std::error::Error + Send + Sync>;
 
 /// The member's side of enrolment.
 pub(super) struct Enrolment {
@@ -90,7 +93,7 @@ impl Enrolment {
         loop {
             let problem = match self.enrol().await {
                 Ok(update) => return Ok(update),
-                Err(problem) => problem,
+                Err(problem) => problem.to_string(),
             };
             if problem != said {
                 tracing::warn!(problem, "not enrolled yet; retrying");
@@ -101,23 +104,17 @@ impl Enrolment {
         }
     }
 
-    async fn enrol(&mut self) -> Result<Update, String> {
+    async fn enrol(&mut self) -> Result<Update, Problem> {
         let request = EnrolRequest {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             certificate_request: self.request.clone(),
             group_ids: self.report().group_ids(),
         };
-        let answer: EnrolAnswer = self
-            .operator
-            .post(ENROL, &request, Duration::ZERO)
-            .await
-            .map_err(|error| error.to_string())?
-            .ok_or("the operator answered nothing")?;
-        state::write_certificates(&self.surroundings.state, &answer.certificates)
-            .map_err(|error| error.to_string())?;
+        let answer = self.operator.post(ENROL, &request, Duration::ZERO).await?;
+        let answer: EnrolAnswer = answer.ok_or("the operator answered nothing")?;
+        state::write_certificates(&self.surroundings.state, &answer.certificates)?;
         if self.operator.follow(&answer.authorities) {
-            state::write_authorities(&self.surroundings.state, &answer.authorities)
-                .map_err(|error| error.to_string())?;
+            state::write_authorities(&self.surroundings.state, &answer.authorities)?;
         }
         self.enrolled_at = runtime::clock::now();
         self.renew_at = Some(self.enrolled_at + Duration::from_secs(answer.renew_after_seconds));
@@ -131,11 +128,10 @@ impl Enrolment {
     }
 
     /// The configuration of an answer, with its files read.
-    fn understand(&mut self, answer: &WatchAnswer) -> Result<Update, String> {
+    fn understand(&mut self, answer: &WatchAnswer) -> Result<Update, Problem> {
         let text = answer.configuration.to_string();
         let base = &self.surroundings.state;
-        let mut config =
-            Config::parse(&text, &base.join("configuration")).map_err(|error| error.to_string())?;
+        let mut config = Config::parse(&text, &base.join("configuration"))?;
         config.base.clone_from(base);
         config.control_socket = Some(self.surroundings.control_socket());
         let Surroundings {
@@ -145,8 +141,7 @@ impl Enrolment {
         } = &self.surroundings;
         trust::keep_closed(&mut config, interfaces, *failure_mode);
         let files = Renewal::new(&config);
-        let settings: Vec<GroupSettings> =
-            credentials::group_settings(&config).map_err(|error| error.to_string())?;
+        let settings = credentials::group_settings(&config)?;
         self.files = Some(files);
         self.revision.clone_from(&answer.revision);
         let made_anew = self.made_anew(answer);
@@ -190,7 +185,7 @@ impl Enrolment {
                 }
                 Err(problem) => {
                     tracing::warn!(
-                        problem,
+                        problem = problem.to_string(),
                         "cannot reach the operator; keeping the current configuration"
                     );
                     tokio::time::sleep(pause).await;
@@ -213,7 +208,7 @@ impl Enrolment {
         self.files.as_mut().and_then(Renewal::renewed)
     }
 
-    async fn wait(&mut self) -> Result<Option<Update>, String> {
+    async fn wait(&mut self) -> Result<Option<Update>, Problem> {
         let left = self.renew_at.map_or(WAIT, |at| {
             at.saturating_duration_since(runtime::clock::now())
         });
@@ -223,24 +218,16 @@ impl Enrolment {
             wait_seconds: u32::try_from(wait.as_secs()).unwrap_or(1),
             report: self.report(),
         };
-        match self
-            .operator
-            .post::<WatchAnswer>(WATCH, &request, wait)
-            .await
-        {
-            Ok(Some(answer)) => {
-                // A group that was made again may have other authorities.
-                if self.lacks_certificate(&answer) || !self.made_anew(&answer).is_empty() {
-                    return self.enrol().await.map(Some);
-                }
-                let update = self.understand(&answer)?;
-                tracing::info!(revision = self.revision, "a new configuration");
-                Ok(Some(update))
-            }
-            Ok(None) => Ok(None),
-            Err(Unanswered::NotReady(message)) => Err(message),
-            Err(error) => Err(error.to_string()),
+        let Some(answer) = self.operator.post(WATCH, &request, wait).await? else {
+            return Ok(None);
+        };
+        // A group that was made again may have other authorities.
+        if self.lacks_certificate(&answer) || !self.made_anew(&answer).is_empty() {
+            return self.enrol().await.map(Some);
         }
+        let update = self.understand(&answer)?;
+        tracing::info!(revision = self.revision, "a new configuration");
+        Ok(Some(update))
     }
 
     /// Whether the member has no certificate yet for a group of a configuration: one that chose the pod after its start.

@@ -71,16 +71,20 @@ pub enum PodError {
     Guard(#[from] GuardError),
     #[error(transparent)]
     Run(#[from] RunError),
-    /// A key or certificate request could not be made.
     #[error("no certificate request could be made: {0}")]
     Request(String),
-    /// What the operator said.
-    #[error("{0}")]
-    Refused(String),
+}
+
+impl PodError {
+    fn file(path: &Path, cause: impl ToString) -> Self {
+        Self::File {
+            path: path.to_owned(),
+            cause: cause.to_string(),
+        }
+    }
 }
 
 impl Surroundings {
-    /// As the environment says.
     pub fn from_environment() -> Result<Self, PodError> {
         Self::new(|name| std::env::var(name).ok())
     }
@@ -97,21 +101,17 @@ impl Surroundings {
         // They become text of the firewall rules.
         if let Some(name) = interfaces
             .iter()
-            .find(|name| check_interface("", name).is_err())
+            .find(|it| check_interface("", it).is_err())
         {
-            return Err(PodError::Environment(
-                place::INTERFACES,
-                format!("`{name}` is no interface name"),
-            ));
+            let problem = format!("`{name}` is no interface name");
+            return Err(PodError::Environment(place::INTERFACES, problem));
         }
         let failure_mode = match variable(place::FAILURE_MODE)?.as_str() {
             "FailClosed" => FailureMode::FailClosed,
             "FailOpen" => FailureMode::FailOpen,
             other => {
-                return Err(PodError::Environment(
-                    place::FAILURE_MODE,
-                    format!("must be 'FailClosed' or 'FailOpen', not '{other}'"),
-                ));
+                let problem = format!("must be 'FailClosed' or 'FailOpen', not '{other}'");
+                return Err(PodError::Environment(place::FAILURE_MODE, problem));
             }
         };
         let (name, namespace) = (variable(place::POD_NAME)?, variable(place::POD_NAMESPACE)?);
@@ -216,19 +216,13 @@ pub async fn run(
     };
     let (updates, feed) = tokio::sync::mpsc::channel(1);
     let follower = tokio::spawn(enrolment.follow(updates));
-    let result = runner::run(
-        first.config,
-        (guard, plan),
-        options,
-        Some(Feed {
-            updates: feed,
-            latest,
-            operator: Some(place),
-        }),
-        trigger,
-        shutdown,
-    )
-    .await;
+    let feed = Feed {
+        updates: feed,
+        latest,
+        operator: Some(place),
+    };
+    let guarded = (guard, plan);
+    let result = runner::run(first.config, guarded, options, Some(feed), trigger, shutdown).await;
     follower.abort();
     Ok(result?)
 }
@@ -236,18 +230,10 @@ pub async fn run(
 /// Where the enrolment endpoint is.
 fn endpoint(directory: &Path) -> Result<SocketAddr, PodError> {
     let path = directory.join(place::ENDPOINT_FILE);
-    let text = read(&path)?;
-    text.trim().parse().map_err(|_| PodError::File {
-        cause: format!("`{}` is no address and port", text.trim()),
-        path,
-    })
-}
-
-fn read(path: &Path) -> Result<String, PodError> {
-    std::fs::read_to_string(path).map_err(|error| PodError::File {
-        path: path.to_owned(),
-        cause: error.to_string(),
-    })
+    let text = std::fs::read_to_string(&path).map_err(|error| PodError::file(&path, error))?;
+    let text = text.trim();
+    let unusable = |_| PodError::file(&path, format!("`{text}` is no address and port"));
+    text.parse().map_err(unusable)
 }
 
 #[cfg(test)]

@@ -1,5 +1,7 @@
 //! Requests to the operator's enrolment endpoint.
 
+use std::error::Error;
+use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -60,6 +62,10 @@ pub(crate) enum Unanswered {
     Refused { reason: String, message: String },
 }
 
+fn failed(cause: impl ToString) -> Unanswered {
+    Unanswered::Unreachable(cause.to_string())
+}
+
 impl Operator {
     pub(crate) fn new(directory: &Path, mark: u32, trust: Trust) -> Self {
         Self {
@@ -98,7 +104,7 @@ impl Operator {
         let exchange = self.exchange(path, body);
         tokio::time::timeout(wait.saturating_add(ANSWER), exchange)
             .await
-            .map_err(|_| Unanswered::Unreachable("no answer in time".to_owned()))?
+            .map_err(|_| failed("no answer in time"))?
     }
 
     async fn exchange<A: DeserializeOwned>(
@@ -106,16 +112,15 @@ impl Operator {
         path: &str,
         body: &impl Serialize,
     ) -> Result<Option<A>, Unanswered> {
-        let failed = |error: &dyn std::fmt::Display| Unanswered::Unreachable(error.to_string());
-        let octets = serde_json::to_vec(body).map_err(|error| failed(&error))?;
+        let octets = serde_json::to_vec(body).map_err(failed)?;
         let token = Zeroizing::new(self.file(place::TOKEN_FILE)?);
         let stream = self.connect().await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
             .await
-            .map_err(|error| failed(&error))?;
+            .map_err(failed)?;
         let authorization = Zeroizing::new(format!("Bearer {}", token.trim()));
         let mut authorization = header::HeaderValue::from_str(&authorization)
-            .map_err(|_| Unanswered::Unreachable("the token is no text".to_owned()))?;
+            .map_err(|_| failed("the token is no text"))?;
         authorization.set_sensitive(true);
         let next_hops = network::next_hops().await.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot read the pod's default gateways for the operator");
@@ -138,17 +143,14 @@ impl Operator {
         }
         let request = request
             .body(Full::new(Bytes::from(octets)))
-            .map_err(|error| failed(&error))?;
+            .map_err(failed)?;
         let answer = async {
-            let response = sender
-                .send_request(request)
-                .await
-                .map_err(|error| failed(&error))?;
+            let response = sender.send_request(request).await.map_err(failed)?;
             let status = response.status();
             let body = Limited::new(response.into_body(), LARGEST)
                 .collect()
                 .await
-                .map_err(|error| Unanswered::Unreachable(error.to_string()))?;
+                .map_err(failed)?;
             Ok((status, body.to_bytes()))
         };
         let driver = async {
@@ -159,20 +161,18 @@ impl Operator {
         let (status, body) = tokio::select! {
             biased;
             answer = answer => answer?,
-            () = driver => return Err(Unanswered::Unreachable("the connection ended".to_owned())),
+            () = driver => return Err(failed("the connection ended")),
         };
         understood(status, &body)
     }
 
     async fn connect(&self) -> Result<tokio_rustls::client::TlsStream<TcpStream>, Unanswered> {
-        let failed = |what: &str, error: &dyn std::fmt::Display| {
-            Unanswered::Unreachable(format!("{what}: {error}"))
-        };
+        let failed_at = |what: &str, error: &dyn Display| failed(format!("{what}: {error}"));
         let endpoint: SocketAddr = self
             .file(place::ENDPOINT_FILE)?
             .trim()
             .parse()
-            .map_err(|error| failed(place::ENDPOINT_FILE, &error))?;
+            .map_err(|error| failed_at(place::ENDPOINT_FILE, &error))?;
         self.place
             .send_if_modified(|known| known.replace(endpoint) != Some(endpoint));
         let name = match &self.trust.name {
@@ -180,25 +180,24 @@ impl Operator {
             None => self.file(place::SERVER_NAME_FILE)?,
         };
         let name = ServerName::try_from(name.trim().to_owned())
-            .map_err(|error| failed(place::SERVER_NAME_FILE, &error))?;
+            .map_err(|error| failed_at(place::SERVER_NAME_FILE, &error))?;
         let trust = self.file(place::TRUST_FILE)?;
-        let config = tls(&trust, &self.trust).map_err(|error| failed(place::TRUST_FILE, &error))?;
+        let config =
+            tls(&trust, &self.trust).map_err(|error| failed_at(place::TRUST_FILE, &error))?;
         let connect = async {
             let stream = marked(endpoint, self.mark)?.connect(endpoint).await?;
             TlsConnector::from(config).connect(name, stream).await
         };
         match tokio::time::timeout(CONNECT, connect).await {
-            Ok(result) => result.map_err(|error| failed(&endpoint.to_string(), &error)),
-            Err(_) => Err(Unanswered::Unreachable(format!(
-                "{endpoint}: no connection in time"
-            ))),
+            Ok(result) => result.map_err(|error| failed_at(&endpoint.to_string(), &error)),
+            Err(_) => Err(failed(format!("{endpoint}: no connection in time"))),
         }
     }
 
     fn file(&self, name: &str) -> Result<String, Unanswered> {
         let path = self.directory.join(name);
         std::fs::read_to_string(&path)
-            .map_err(|error| Unanswered::Unreachable(format!("{}: {error}", path.display())))
+            .map_err(|error| failed(format!("{}: {error}", path.display())))
     }
 }
 
@@ -218,27 +217,24 @@ fn marked(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
 }
 
 /// Believes who has a certificate of one of the authorities in `listed`, in PEM, as far as `trust` covers them.
-fn tls(listed: &str, trust: &Trust) -> Result<Arc<ClientConfig>, String> {
+fn tls(listed: &str, trust: &Trust) -> Result<Arc<ClientConfig>, Box<dyn Error>> {
     let mut roots = RootCertStore::empty();
-    let listed = pem::certificates(listed.as_bytes(), place::TRUST_FILE);
-    for certificate in listed.map_err(|error| error.to_string())? {
+    for certificate in pem::certificates(listed.as_bytes(), place::TRUST_FILE)? {
         if trust.covers(&certificate) {
-            roots.add(certificate).map_err(|error| error.to_string())?;
+            roots.add(certificate)?;
         }
     }
     if roots.is_empty() && !trust.authorities.is_empty() {
         return Err(
             "none of these authorities is the operator's that this pod was made for; if the operator was installed again, create the pod again"
-                .to_owned(),
+                .into(),
         );
     }
     let provider = runtime::tls::provider();
-    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
-        .build()
-        .map_err(|error| error.to_string())?;
+    let verifier =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build()?;
     let config = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| error.to_string())?
+        .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_webpki_verifier(verifier)
         .with_no_client_auth();
     Ok(Arc::new(config))
@@ -254,7 +250,7 @@ fn understood<A: DeserializeOwned>(
     if status.is_success() {
         return serde_json::from_slice(body)
             .map(Some)
-            .map_err(|error| Unanswered::Unreachable(format!("an unreadable answer: {error}")));
+            .map_err(|error| failed(format!("an unreadable answer: {error}")));
     }
     let refusal: Refusal = serde_json::from_slice(body).unwrap_or_else(|_| Refusal {
         reason: status.as_str().to_owned(),

@@ -2,13 +2,14 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use crds::enrolment::GroupCertificate;
 use crds::pod as place;
 
 use super::PodError;
+use crate::private_directory;
 
 /// File with fingerprints of the operator's authorities, as it said itself: one a line.
 pub(super) const AUTHORITIES_FILE: &str = "operator-authorities";
@@ -22,7 +23,6 @@ pub(super) fn write_key(directory: &Path, pem: &str) -> Result<(), PodError> {
     replace(&directory.join(place::KEY_FILE), pem)
 }
 
-/// Writes the certificates of every group.
 pub(super) fn write_certificates(
     directory: &Path,
     certificates: &[GroupCertificate],
@@ -31,16 +31,9 @@ pub(super) fn write_certificates(
         let group = directory.join(&certificate.group);
         // Names come from the API server, which lets no path through; this is for the case that it does.
         if Path::new(&certificate.group).components().count() != 1 || certificate.group == ".." {
-            return Err(PodError::File {
-                path: group,
-                cause: "is no name of a group".to_owned(),
-            });
+            return Err(PodError::file(&group, "is no name of a group"));
         }
-        fs::DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&group)
-            .map_err(|error| fault(&group, &error))?;
+        private_directory(&group).map_err(|error| PodError::file(&group, error))?;
         replace(&group.join(place::CHAIN_FILE), &certificate.chain)?;
         replace(&group.join(place::GROUP_TRUST_FILE), &certificate.trust)?;
     }
@@ -58,14 +51,7 @@ fn replace(path: &Path, text: &str) -> Result<(), PodError> {
         .open(&new)
         .and_then(|mut file| file.write_all(text.as_bytes()))
         .and_then(|()| fs::rename(&new, path));
-    written.map_err(|error| fault(path, &error))
-}
-
-fn fault(path: &Path, error: &std::io::Error) -> PodError {
-    PodError::File {
-        path: path.to_owned(),
-        cause: error.to_string(),
-    }
+    written.map_err(|error| PodError::file(path, error))
 }
 
 #[cfg(test)]

@@ -19,10 +19,7 @@ pub(super) fn arrange(
     end: Trigger,
 ) -> Result<RunOptions, PodError> {
     let path = surroundings.state.join(SOCKET_FILE);
-    let failed = |error: std::io::Error| PodError::File {
-        path: path.clone(),
-        cause: error.to_string(),
-    };
+    let failed = |error: std::io::Error| PodError::file(&path, error);
     let inheritance = if surroundings.has_predecessor() {
         let (mark, queues) = (config.network.mark, config.queues().count());
         Inheritance::ask(&path, mark, queues.into()).map_err(failed)?

@@ -23,13 +23,8 @@ impl Trust {
     /// From the values of [`place::OPERATOR_NAME`] and [`place::OPERATOR_AUTHORITIES`]. A container of an earlier version, or of
     /// a manifest of your own, has neither.
     pub(super) fn new(name: Option<String>, authorities: Option<&str>) -> Result<Self, PodError> {
-        let Some(authorities) = authorities else {
-            return Ok(Self {
-                name,
-                authorities: Vec::new(),
-            });
-        };
-        let authorities: Vec<String> = authorities.split(',').map(str::to_owned).collect();
+        let listed = authorities.into_iter().flat_map(|all| all.split(','));
+        let authorities: Vec<String> = listed.map(str::to_owned).collect();
         match authorities.iter().find(|it| !is_fingerprint(it)) {
             Some(other) => Err(PodError::Environment(
                 place::OPERATOR_AUTHORITIES,

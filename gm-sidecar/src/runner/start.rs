@@ -19,9 +19,9 @@ use super::enforcement::Enforcement;
 use super::journal::Journal;
 use super::looking::KernelNews;
 use super::{Feed, Handover, RunOptions, Runner};
-use crate::config::{Config, FailureMode, Remains};
+use crate::config::{Config, ConfigError, FailureMode, Remains};
 use crate::control;
-use crate::credentials::{self, CredentialError};
+use crate::credentials;
 use crate::datapath::{self, Files, Handle, StartError};
 use crate::guard::{Guard, GuardError, raw_sockets};
 use crate::ike::{IkeError, IkeSockets};
@@ -38,7 +38,7 @@ pub enum RunError {
     #[error(transparent)]
     Guard(#[from] GuardError),
     #[error(transparent)]
-    Credentials(#[from] CredentialError),
+    Credentials(#[from] ConfigError),
     #[error(transparent)]
     Ike(#[from] IkeError),
     #[error(transparent)]
