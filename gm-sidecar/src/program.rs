@@ -134,7 +134,7 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
             latest: LatestReport::default(),
             operator: None,
         };
-        let result = runner::run(config, guarded, options, Some(feed), trigger, shutdown).await;
+        let result = runner::run(config, guarded, options, feed, trigger, shutdown).await;
         follower.abort();
         result.map(drop).map_err(explain)
     })

@@ -8,7 +8,6 @@ mod enforcement;
 mod handover;
 mod journal;
 mod looking;
-mod own_address;
 mod reconfiguring;
 mod reporting;
 mod start;
@@ -33,7 +32,7 @@ use crate::guard::Guard;
 use crate::ike::{Arrival, IkeSockets, RekeyGroup};
 use crate::metrics::LatestReport;
 use crate::network::{Network, NetworkError};
-use crate::{network_policies, services};
+use crate::{network_policies, or_never, services};
 use drops::Drops;
 use enforcement::Enforcement;
 use journal::Journal;
@@ -119,7 +118,7 @@ impl Runner {
         &mut self,
         mut unknown_spis: Option<mpsc::Receiver<UnknownSpi>>,
         mut commands: mpsc::Receiver<Command>,
-        mut updates: Option<mpsc::Receiver<Update>>,
+        mut updates: mpsc::Receiver<Update>,
         mut shutdown: Shutdown,
     ) -> Result<(), NetworkError> {
         let mut signs = Signs::open();
@@ -130,11 +129,12 @@ impl Runner {
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             self.move_outputs().await;
-            if let Some(gone) = self.enforcement.take_device_gone() {
+            if let Some(gone) = self.enforcement.device_gone.take() {
                 return Err(gone);
             }
             let due = self.member.poll_timeout().map(|(at, _)| at);
             let due = due.into_iter().chain(self.enforce_at).min();
+            let unknown = unknown_spis.as_mut().map(mpsc::Receiver::recv);
             tokio::select! {
                 () = shutdown.wait() => return Ok(()),
                 news = self.news.next() => self.handle_news(news).await,
@@ -143,9 +143,9 @@ impl Runner {
                     self.install_data_plane();
                 }
                 arrival = self.ike.receive() => self.handle_arrival(&arrival),
-                Some(unknown) = receive(&mut unknown_spis) => self.handle_unknown_spi(&unknown),
+                Some(unknown) = or_never(unknown) => self.handle_unknown_spi(&unknown),
                 Some(command) = commands.recv() => self.handle_command(command),
-                Some(update) = receive(&mut updates) => self.reconfigure(update),
+                Some(update) = updates.recv() => self.reconfigure(update),
                 () = sleep_until(due) => {
                     self.member.handle_timeout(clock::now(), &mut SystemEntropy);
                 }
@@ -211,7 +211,7 @@ impl Runner {
                 self.follow_change();
             }
             let due = self.enforce_at.is_some_and(|at| at <= clock::now());
-            if due || self.enforcement.is_stale() {
+            if due || self.enforcement.stale {
                 self.enforce_at = None;
                 self.enforce().await;
             }
@@ -283,15 +283,11 @@ impl Runner {
         // meets a part that does not want it any more, or not yet.
         let loosens = self.enforcement.loosens(&plan);
         let guard_first = plan.closed || loosens;
-        let tun = self.data_path.tun_index();
         if guard_first {
-            self.enforcement
-                .set_guard(plan.clone(), &rekey_groups, &self.health);
+            self.enforcement.set_guard(plan.clone(), &rekey_groups);
         }
         if loosens {
-            self.enforcement
-                .set_routes(&plan, &mut self.network, tun, &self.health)
-                .await;
+            self.enforcement.set_routes(&plan, &mut self.network).await;
         }
         // What was led into the device before the routes changed is still encrypted for a moment.
         self.ticks_to_leave = if loosens && !plan.closed {
@@ -301,13 +297,10 @@ impl Runner {
         };
         self.install_data_plane();
         if !loosens {
-            self.enforcement
-                .set_routes(&plan, &mut self.network, tun, &self.health)
-                .await;
+            self.enforcement.set_routes(&plan, &mut self.network).await;
         }
         if !guard_first {
-            self.enforcement
-                .set_guard(plan, &rekey_groups, &self.health);
+            self.enforcement.set_guard(plan, &rekey_groups);
         }
         self.judge_groups("keys", "no keys for group", |group| !group.has_keys());
         // Its keys may receive to their end, but nobody sends with them any more.
@@ -339,7 +332,7 @@ impl Runner {
         });
         let groups = RekeyGroup::collect(wanted);
         self.ike
-            .set_rekey_groups(&groups, self.enforcement.interfaces());
+            .set_rekey_groups(&groups, &self.enforcement.interfaces);
         groups.iter().map(|group| group.address).collect()
     }
 
@@ -394,18 +387,5 @@ impl Runner {
 }
 
 async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at.into()).await,
-        None => std::future::pending().await,
-    }
-}
-
-async fn receive<T>(channel: &mut Option<mpsc::Receiver<T>>) -> Option<T> {
-    match channel {
-        Some(receiver) => match receiver.recv().await {
-            Some(item) => Some(item),
-            None => std::future::pending().await,
-        },
-        None => std::future::pending().await,
-    }
+    or_never(at.map(|at| tokio::time::sleep_until(at.into()))).await;
 }

@@ -47,13 +47,11 @@ impl MulticastMirror {
             .collect();
     }
 
-    /// Whether any multicast group is protected, so that [`MulticastMirror::update`] has work.
-    pub fn is_needed(&self) -> bool {
-        !self.ranges.is_empty() || !self.held.is_empty()
-    }
-
     /// Reads the kernel's memberships and joins or leaves so that both sides agree.
     pub fn update(&mut self) {
+        if self.ranges.is_empty() && self.held.is_empty() {
+            return;
+        }
         let mut wanted = self.named_groups();
         for (membership, users) in kernel_memberships() {
             let ours = usize::from(self.held.contains_key(&membership));

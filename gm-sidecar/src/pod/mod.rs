@@ -222,7 +222,7 @@ pub async fn run(
         operator: Some(place),
     };
     let guarded = (guard, plan);
-    let result = runner::run(first.config, guarded, options, Some(feed), trigger, shutdown).await;
+    let result = runner::run(first.config, guarded, options, feed, trigger, shutdown).await;
     follower.abort();
     Ok(result?)
 }

@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use gm_core::member::TrafficPlan;
+use gm_core::member::{GroupMember, TrafficPlan};
 use gm_core::offenders::Offender;
 use runtime::health::Health;
 use runtime::{clock, tell};
 
+use crate::control::report::GuardReport;
 use crate::guard::{
     Change, ClearSources, Guard, is_bypass, is_drop, is_exposure, is_remembered, is_unmatched,
     keep_addresses,
@@ -36,12 +37,16 @@ pub(super) struct Enforcement {
     guarded: Option<TrafficPlan>,
     /// The plan that should be in force.
     wanted: TrafficPlan,
-    interfaces: Vec<u32>,
-    multicast: MulticastMirror,
+    /// Indices of the protected interfaces.
+    pub(super) interfaces: Vec<u32>,
+    /// Index of our device.
+    tun: u32,
+    health: Health,
+    pub(super) multicast: MulticastMirror,
     /// The kernel's listing of the rules in force, to notice when somebody changes them.
     listing: Option<String>,
     /// Whether our ports or the operator's place changed since the rules were made.
-    stale: bool,
+    pub(super) stale: bool,
     /// How often the rules were put back since the last regular look.
     restored: u32,
     /// Packets counted by rules that have been replaced since.
@@ -53,19 +58,27 @@ pub(super) struct Enforcement {
     /// Who sent unencrypted what a group protects.
     clear: ClearSources,
     /// Whether the last change of the routes succeeded.
-    routed: bool,
-    /// Set when somebody deleted our device.
-    device_gone: Option<NetworkError>,
+    pub(super) routed: bool,
+    /// Set when somebody deleted our device: nothing can be encrypted any more.
+    pub(super) device_gone: Option<NetworkError>,
 }
 
 impl Enforcement {
     /// Takes over `guard`, which has `plan` in force.
-    pub(super) fn new(guard: Guard, plan: TrafficPlan, interfaces: &[u32], tun: u32) -> Self {
+    pub(super) fn new(
+        guard: Guard,
+        plan: TrafficPlan,
+        interfaces: &[u32],
+        tun: u32,
+        health: Health,
+    ) -> Self {
         let mut enforcement = Self {
             guard,
             guarded: Some(plan.clone()),
             wanted: plan,
             interfaces: interfaces.to_vec(),
+            tun,
+            health,
             multicast: MulticastMirror::new(interfaces, tun),
             listing: None,
             stale: false,
@@ -85,40 +98,23 @@ impl Enforcement {
         enforcement
     }
 
-    /// Indices of the protected interfaces.
-    pub(super) fn interfaces(&self) -> &[u32] {
-        &self.interfaces
-    }
-
-    /// Whether firewall rules are in force, as far as is known.
-    pub(super) fn guard_in_force(&self) -> bool {
-        self.guarded.is_some()
-    }
-
-    /// Packets dropped by the firewall rules since start, as of the last look at them.
-    pub(super) fn guard_drops(&self) -> BTreeMap<String, u64> {
-        let mut counted = self.counted();
-        counted.retain(|counter, _| is_drop(counter));
-        counted
-    }
-
-    /// Packets that may be clear since start, as of the last look.
-    pub(super) fn bypassed(&self) -> BTreeMap<String, u64> {
-        let mut counted = self.counted();
-        counted.retain(|counter, _| is_bypass(counter));
-        counted
-    }
-
-    /// Packets since start whose destination a permit covers and whose source none does, as of the last look.
-    pub(super) fn unmatched(&self) -> BTreeMap<String, u64> {
-        let mut counted = self.counted();
-        counted.retain(|counter, _| is_unmatched(counter));
-        counted
-    }
-
-    /// Sources and destinations of some of them.
-    pub(super) fn unmatched_examples(&self) -> impl Iterator<Item = &(IpAddr, IpAddr)> {
-        self.unmatched.iter()
+    /// The firewall rules of `member`, and what they counted since start as of the last look at them.
+    pub(super) fn report(&self, member: &GroupMember) -> GuardReport {
+        let counted = |is_meant: fn(&str) -> bool| {
+            let all = self.counted().into_iter();
+            all.filter(|(counter, _)| is_meant(counter)).collect()
+        };
+        let example = |(source, destination): &(_, _)| format!("{source} to {destination}");
+        GuardReport {
+            installed: self.guarded.is_some(),
+            closed: member.is_closed(),
+            exposed: member.is_exposed(),
+            exposures: counted(is_exposure),
+            drops: counted(is_drop),
+            bypassed: counted(is_bypass),
+            unmatched: counted(is_unmatched),
+            unmatched_examples: self.unmatched.iter().map(example).collect(),
+        }
     }
 
     /// Who sent unencrypted what a group protects, as of the last look.
@@ -133,13 +129,6 @@ impl Enforcement {
                 tell!(&messages::SOURCE_NOT_COVERED, %source, %destination);
             }
         }
-    }
-
-    /// Packets that were clear since start because no policy was known, as of the last look.
-    pub(super) fn exposures(&self) -> BTreeMap<String, u64> {
-        let mut counted = self.counted();
-        counted.retain(|counter, _| is_exposure(counter));
-        counted
     }
 
     fn counted(&self) -> BTreeMap<String, u64> {
@@ -187,21 +176,6 @@ impl Enforcement {
     /// Whether flows that are encrypted now may go unencrypted under `plan`.
     pub(super) fn loosens(&self, plan: &TrafficPlan) -> bool {
         self.wanted.loosens(plan)
-    }
-
-    /// Whether the rules do not fit our ports or the operator's place.
-    pub(super) fn is_stale(&self) -> bool {
-        self.stale
-    }
-
-    /// Whether the last change of the routes succeeded.
-    pub(super) fn routes_in_force(&self) -> bool {
-        self.routed
-    }
-
-    /// That nobody can encrypt any more, because the device is gone.
-    pub(super) fn take_device_gone(&mut self) -> Option<NetworkError> {
-        self.device_gone.take()
     }
 
     /// Reads the counters of the firewall rules, and the rules themselves only when these remember something new; `false`
@@ -254,12 +228,7 @@ impl Enforcement {
     }
 
     /// Replaces the firewall rules when the plan or the rekey groups changed.
-    pub(super) fn set_guard(
-        &mut self,
-        plan: TrafficPlan,
-        rekey_groups: &[SocketAddr],
-        health: &Health,
-    ) {
+    pub(super) fn set_guard(&mut self, plan: TrafficPlan, rekey_groups: &[SocketAddr]) {
         let unchanged = self.guarded.as_ref() == Some(&plan);
         self.wanted = plan;
         if unchanged && !self.stale && self.guard.rekey_groups == rekey_groups {
@@ -267,12 +236,12 @@ impl Enforcement {
         }
         self.guard.rekey_groups = rekey_groups.to_vec();
         self.count();
-        self.install_guard(health);
+        self.install_guard();
     }
 
     /// Puts the firewall rules back when somebody changed them. It looks at them first, unless the kernel `said` that they
     /// are gone: until they are back, routes alone hold anything back.
-    pub(super) fn restore_guard(&mut self, said: Option<Change>, health: &Health) {
+    pub(super) fn restore_guard(&mut self, said: Option<Change>) {
         if said == Some(Change::Translation) {
             self.keep_addresses();
             return;
@@ -282,7 +251,7 @@ impl Enforcement {
             self.restored += 1;
             tell!(&messages::GUARD_ALTERED);
             self.guarded = None;
-            self.install_guard(health);
+            self.install_guard();
             self.keep_addresses();
         }
     }
@@ -296,7 +265,7 @@ impl Enforcement {
 
     /// Installs the firewall rules. Count those before first: their counters go with them. The kernel tells of this change
     /// as of every other, and they are looked at then.
-    fn install_guard(&mut self, health: &Health) {
+    fn install_guard(&mut self) {
         match self.guard.install(&self.wanted) {
             Ok(()) => {
                 self.counted_before = self.counted();
@@ -304,63 +273,50 @@ impl Enforcement {
                 self.stale = false;
                 self.listing = None;
                 self.guarded = Some(self.wanted.clone());
-                health.unblock(GUARD);
+                self.health.unblock(GUARD);
                 tracing::info!(closed = self.wanted.closed, "firewall rules active");
             }
             Err(error) => {
                 tell!(&messages::GUARD_FAILED, %error);
-                health.block(GUARD, error.to_string());
+                self.health.block(GUARD, error.to_string());
             }
         }
     }
 
     /// Leads the plan's traffic into the device.
-    pub(super) async fn set_routes(
-        &mut self,
-        plan: &TrafficPlan,
-        network: &mut Network,
-        tun: u32,
-        health: &Health,
-    ) {
+    pub(super) async fn set_routes(&mut self, plan: &TrafficPlan, network: &mut Network) {
         self.multicast.set_policy(plan);
-        let applied = network.apply(plan, tun).await;
+        let applied = network.apply(plan, self.tun).await;
         self.routed = applied.is_ok();
         match applied {
-            Ok(()) => health.unblock(ROUTES),
+            Ok(()) => self.health.unblock(ROUTES),
             Err(error) => {
                 tell!(&messages::ROUTES_FAILED, %error);
-                health.block(ROUTES, error.to_string());
+                self.health.block(ROUTES, error.to_string());
                 if matches!(error, NetworkError::DeviceGone(_)) {
                     self.device_gone = Some(error);
                 }
             }
         }
-        self.update_multicast();
-    }
-
-    /// Keeps multicast memberships in step.
-    pub(super) fn update_multicast(&mut self) {
-        if self.multicast.is_needed() {
-            self.multicast.update();
-        }
+        self.multicast.update();
     }
 
     /// Looks at the counters of the firewall rules, and with `whole` at all of them, and puts them back when somebody
     /// changed them.
-    pub(super) fn verify_guard(&mut self, whole: bool, health: &Health) {
+    pub(super) fn verify_guard(&mut self, whole: bool) {
         self.restored = 0;
         if whole || !self.count() {
-            self.restore_guard(None, health);
+            self.restore_guard(None);
             self.keep_addresses();
         }
         if self.guarded.as_ref() != Some(&self.wanted) {
-            self.install_guard(health);
+            self.install_guard();
         }
     }
 
     /// Adapts the routes to what the host is now.
-    pub(super) async fn verify_routes(&mut self, network: &mut Network, health: &Health, tun: u32) {
+    pub(super) async fn verify_routes(&mut self, network: &mut Network) {
         let plan = self.wanted.clone();
-        self.set_routes(&plan, network, tun, health).await;
+        self.set_routes(&plan, network).await;
     }
 }

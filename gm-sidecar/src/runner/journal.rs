@@ -164,14 +164,10 @@ fn tell_of(event: &MemberEvent, left_out: u64) {
                 age_milliseconds = u64::try_from(age.as_millis()).unwrap_or(u64::MAX)
             );
         }
-        MemberEventKind::RekeyRepeated => tell!(message, group),
         MemberEventKind::RekeyRefused { label, cause } => {
             tell!(message, group, label, cause, left_out);
         }
-        MemberEventKind::Excluded => tell!(message, group),
-        MemberEventKind::PolicyUnusable { cause } => {
-            tell!(message, group, cause);
-        }
+        MemberEventKind::PolicyUnusable { cause } => tell!(message, group, cause),
         MemberEventKind::AttributesIgnored { numbers } => tell!(message, group, ?numbers),
         MemberEventKind::VolumeNearlyUsed {
             spi,
@@ -179,7 +175,9 @@ fn tell_of(event: &MemberEvent, left_out: u64) {
             limit,
             ahead,
         } => tell!(message, group, %spi, octets, limit, ahead),
-        MemberEventKind::KeysExpired => tell!(message, group),
-        MemberEventKind::Left => tell!(message, group),
+        MemberEventKind::RekeyRepeated
+        | MemberEventKind::Excluded
+        | MemberEventKind::KeysExpired
+        | MemberEventKind::Left => tell!(message, group),
     }
 }

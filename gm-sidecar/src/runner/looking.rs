@@ -10,8 +10,8 @@ use runtime::clock;
 
 use super::{Runner, SystemEntropy};
 use crate::guard::{Change, RuleEvents};
-use crate::messages;
 use crate::network::NetworkEvents;
+use crate::{messages, or_never};
 
 /// How often slow things are looked at: multicast memberships, counters, reports.
 pub(super) const TICK: Duration = Duration::from_secs(1);
@@ -42,37 +42,26 @@ pub(super) enum News {
 impl KernelNews {
     /// Listens from now on: call it before the first look, so that no change is missed.
     pub(super) fn listen(member: &str) -> Self {
+        let rules = RuleEvents::of(member).inspect_err(|error| {
+            tracing::warn!(%error, "changes of the firewall rules are detected later");
+        });
+        let network = NetworkEvents::listen().inspect_err(|error| {
+            tracing::warn!(%error, "changes of the network are detected later");
+        });
         Self {
-            rules: RuleEvents::of(member)
-                .inspect_err(
-                    |error| tracing::warn!(%error, "changes of the firewall rules are detected later"),
-                )
-                .ok(),
-            network: NetworkEvents::listen()
-                .inspect_err(
-                    |error| tracing::warn!(%error, "changes of the network are detected later"),
-                )
-                .ok(),
+            rules: rules.ok(),
+            network: network.ok(),
         }
     }
 
     /// Waits for the next one. Nothing is lost when the future is dropped.
     pub(super) async fn next(&mut self) -> News {
-        let (rules, network) = (&self.rules, &mut self.network);
+        let rules = self.rules.as_ref().map(RuleEvents::changed);
+        let network = self.network.as_mut().map(NetworkEvents::due);
         tokio::select! {
             biased;
-            change = async {
-                match rules {
-                    Some(events) => events.changed().await,
-                    None => std::future::pending().await,
-                }
-            } => News::Rules(change),
-            due = async {
-                match network {
-                    Some(events) => events.due().await,
-                    None => std::future::pending().await,
-                }
-            } => News::Network(due),
+            change = or_never(rules) => News::Rules(change),
+            due = or_never(network) => News::Network(due),
         }
     }
 
@@ -94,7 +83,7 @@ impl Runner {
                     tracing::warn!(%error, "changes of the firewall rules are detected later from now on");
                     self.news.rules = None;
                 });
-                self.enforcement.restore_guard(change.ok(), &self.health);
+                self.enforcement.restore_guard(change.ok());
             }
             News::Network(told) => {
                 if let Err(error) = told {
@@ -109,9 +98,7 @@ impl Runner {
     /// Adapts to the links, addresses and routes that there are now.
     pub(super) async fn look_at_network(&mut self) {
         let begin = processor_time();
-        self.enforcement
-            .verify_routes(&mut self.network, &self.health, self.data_path.tun_index())
-            .await;
+        self.enforcement.verify_routes(&mut self.network).await;
         // An interface that has gone is told by whoever needs it.
         if let Ok(without) = self.network.without_multicast().await {
             self.without_multicast = without;
@@ -128,22 +115,35 @@ impl Runner {
                 self.install_data_plane();
             }
         }
-        self.enforcement.update_multicast();
+        self.enforcement.multicast.update();
         if let Some(place) = &self.operator {
             self.enforcement.set_operator(*place.borrow());
         }
         if ticks.is_multiple_of(COUNT_TICKS) {
             let whole = !self.news.tells_all() || ticks.is_multiple_of(WHOLE_TICKS);
-            self.enforcement.verify_guard(whole, &self.health);
-            if whole || !self.enforcement.routes_in_force() {
+            self.enforcement.verify_guard(whole);
+            if whole || !self.enforcement.routed {
                 self.look_at_network().await;
             }
             // Not at once: a renewed address is gone for a moment.
             self.look_at_own_address().await;
         }
         self.observe_packets();
-        let report = self.report();
-        self.latest.set(report);
+        self.latest.set(self.report());
+    }
+
+    /// Tells each membership from which address its key server is reached now.
+    pub(super) async fn look_at_own_address(&mut self) {
+        let from = self.config.local_interface.as_deref();
+        for membership in self.member.memberships_mut() {
+            let Some(key_server) = membership.admitted_by() else {
+                continue;
+            };
+            // Without a route there is no other address either.
+            if let Ok(found) = self.network.source_towards(key_server.ip(), from).await {
+                membership.handle_own_address(clock::now(), found, &mut SystemEntropy);
+            }
+        }
     }
 
     /// Tells the state machine what the packet path counted.

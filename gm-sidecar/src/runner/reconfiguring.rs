@@ -78,16 +78,13 @@ impl Runner {
 
 /// Fields that differ and need a new start.
 fn fixed(old: &Config, new: &Config) -> Vec<&'static str> {
-    let mut fields = Vec::new();
-    let mut differs = |field, same: bool| {
-        if !same {
-            fields.push(field);
-        }
-    };
-    differs("interfaces", old.interfaces == new.interfaces);
-    differs("tunDevice", old.tun_device == new.tun_device);
-    differs("mtuBytes", old.mtu_bytes == new.mtu_bytes);
-    differs("ike", old.ike.port == new.ike.port);
-    differs("packetQueues", old.packet_queues == new.packet_queues);
-    fields
+    let fields = [
+        ("interfaces", old.interfaces != new.interfaces),
+        ("tunDevice", old.tun_device != new.tun_device),
+        ("mtuBytes", old.mtu_bytes != new.mtu_bytes),
+        ("ike", old.ike.port != new.ike.port),
+        ("packetQueues", old.packet_queues != new.packet_queues),
+    ];
+    let changed = fields.into_iter().filter(|(_, differs)| *differs);
+    changed.map(|(field, _)| field).collect()
 }

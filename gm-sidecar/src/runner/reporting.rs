@@ -5,7 +5,7 @@ use runtime::clock;
 use super::Runner;
 use crate::control::access_list::access_list;
 use crate::control::offenders;
-use crate::control::report::{DeviceReport, GuardReport, PacketReport, Report, count_packets};
+use crate::control::report::{DeviceReport, PacketReport, Report, count_packets};
 
 impl Runner {
     pub(super) fn report(&self) -> Report {
@@ -26,20 +26,7 @@ impl Runner {
             uptime_seconds: now.saturating_duration_since(self.started).as_secs(),
             ready: ready.is_ok(),
             not_ready: ready.err(),
-            guard: GuardReport {
-                installed: self.enforcement.guard_in_force(),
-                closed: self.member.is_closed(),
-                exposed: self.member.is_exposed(),
-                exposures: self.enforcement.exposures(),
-                drops: self.enforcement.guard_drops(),
-                bypassed: self.enforcement.bypassed(),
-                unmatched: self.enforcement.unmatched(),
-                unmatched_examples: self
-                    .enforcement
-                    .unmatched_examples()
-                    .map(|(source, destination)| format!("{source} to {destination}"))
-                    .collect(),
-            },
+            guard: self.enforcement.report(&self.member),
             device: DeviceReport {
                 name: self.data_path.tun_name().to_owned(),
                 mtu: self.data_path.tun_mtu(),

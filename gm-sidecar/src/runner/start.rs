@@ -20,14 +20,11 @@ use super::journal::Journal;
 use super::looking::KernelNews;
 use super::{Feed, Handover, RunOptions, Runner};
 use crate::config::{Config, ConfigError, FailureMode, Remains};
-use crate::control;
-use crate::credentials;
 use crate::datapath::{self, Files, Handle, StartError};
 use crate::guard::{Guard, GuardError, raw_sockets};
 use crate::ike::{IkeError, IkeSockets};
-use crate::metrics::{self, LatestReport};
 use crate::network::{self, Network, NetworkError, check_interfaces, other_tunnels};
-use crate::{messages, network_policies, privileges, services};
+use crate::{control, credentials, messages, metrics, network_policies, privileges, services};
 
 /// Waiting commands of the control socket.
 const COMMANDS: usize = 16;
@@ -108,7 +105,6 @@ pub(crate) async fn close_with(guard: &Guard, plan: &TrafficPlan) -> Result<(), 
 }
 
 /// Keeps closed what cannot start because of the file at `path`, as far as the file says what that is.
-/// Errors: [`RunError`] when the rules cannot be changed.
 pub async fn close_despite(path: &Path) -> Result<(), RunError> {
     match Remains::read(path) {
         Some(Remains { guard, plan }) => hold(&guard, &plan).await,
@@ -149,7 +145,7 @@ pub async fn run(
     config: Config,
     (guard, plan): (Guard, TrafficPlan),
     options: RunOptions,
-    feed: Option<Feed>,
+    feed: Feed,
     trigger: Trigger,
     shutdown: Shutdown,
 ) -> Result<Option<Handover>, RunError> {
@@ -195,11 +191,7 @@ pub async fn run(
 
     let health = Health::new();
     health.block("keys", "not registered yet");
-    let (latest, updates, operator) = match feed {
-        Some(feed) => (feed.latest, Some(feed.updates), feed.operator),
-        None => (LatestReport::default(), None, None),
-    };
-    let registry = Arc::new(metrics::registry(latest.clone()));
+    let registry = Arc::new(metrics::registry(feed.latest.clone()));
     let (commands, queue) = mpsc::channel(COMMANDS);
     let endpoint = control::serve(
         control,
@@ -228,7 +220,8 @@ pub async fn run(
     let interfaces = network.interface_indices().await?;
     let without_multicast = network.without_multicast().await?;
     let news = KernelNews::listen(&guard.member);
-    let mut enforcement = Enforcement::new(guard, plan, &interfaces, data_path.tun_index());
+    let tun = data_path.tun_index();
+    let mut enforcement = Enforcement::new(guard, plan, &interfaces, tun, health.clone());
     enforcement.set_ike_ports(ike.ports());
     enforcement.set_key_servers(&key_servers);
     let mut runner = Runner {
@@ -238,14 +231,14 @@ pub async fn run(
         network,
         enforcement,
         news,
-        operator,
+        operator: feed.operator,
         data_path,
         journal: Journal::default(),
         without_multicast,
         ticks_to_leave: 0,
         enforce_at: None,
         health,
-        latest,
+        latest: feed.latest,
         started: now,
         drops: Drops::default(),
     };
@@ -254,7 +247,9 @@ pub async fn run(
     if let Some(predecessor) = predecessor {
         runner.succeed(predecessor).await;
     }
-    runner.serve(unknown_spis, queue, updates, shutdown).await?;
+    runner
+        .serve(unknown_spis, queue, feed.updates, shutdown)
+        .await?;
     match options.successor.and_then(|mut it| it.try_recv().ok()) {
         Some(successor) => Ok(Some(Handover {
             successor,
