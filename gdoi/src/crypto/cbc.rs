@@ -38,34 +38,25 @@ impl AesKeyLength {
 }
 
 /// A key of AES-CBC.
-pub struct CbcKey {
-    length: AesKeyLength,
-    key: Secret,
-}
+pub struct CbcKey(Secret);
 
 impl CbcKey {
     /// Takes a key of 16 or 32 octets; `None` for other lengths.
     pub fn new(key: &[u8]) -> Option<Self> {
-        let length = [AesKeyLength::Aes128, AesKeyLength::Aes256]
-            .into_iter()
-            .find(|length| length.octets() == key.len())?;
-        Some(Self {
-            length,
-            key: Secret::from_slice(key),
-        })
+        matches!(key.len(), 16 | 32).then(|| Self(Secret::from_slice(key)))
     }
 
     /// The octets of the key.
     pub fn as_bytes(&self) -> &[u8] {
-        self.key.as_bytes()
+        self.0.as_bytes()
     }
 
     fn unbound(&self) -> Result<UnboundCipherKey, Unspecified> {
-        let algorithm = match self.length {
-            AesKeyLength::Aes128 => &AES_128,
-            AesKeyLength::Aes256 => &AES_256,
+        let algorithm = match self.0.len() {
+            16 => &AES_128,
+            _ => &AES_256,
         };
-        UnboundCipherKey::new(algorithm, self.key.as_bytes())
+        UnboundCipherKey::new(algorithm, self.as_bytes())
     }
 
     /// Encrypts `plaintext` with zeros behind it up to the next block. `None` when the library fails.

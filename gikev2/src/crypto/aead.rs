@@ -161,26 +161,16 @@ impl AeadKey {
         sealed: &[u8],
     ) -> Result<Zeroizing<Vec<u8>>, OpenError> {
         let mut octets = Zeroizing::new(sealed.to_vec());
-        let length = self
-            .key
-            .open_in_place(
-                self.nonce(iv),
-                aead::Aad::from(associated_data),
-                &mut octets,
-            )
-            .map_err(|_| OpenError)?
-            .len();
+        let aad = aead::Aad::from(associated_data);
+        let opened = self.key.open_in_place(self.nonce(iv), aad, &mut octets);
+        let length = opened.map_err(|_| OpenError)?.len();
         octets.truncate(length);
         Ok(octets)
     }
 
     fn nonce(&self, iv: [u8; IV_LENGTH]) -> aead::Nonce {
         let mut nonce = [0; SALT_LENGTH + IV_LENGTH];
-        let salt = self
-            .material
-            .as_bytes()
-            .split_at(self.algorithm.key_length())
-            .1;
+        let salt = &self.material.as_bytes()[self.algorithm.key_length()..];
         nonce[..SALT_LENGTH].copy_from_slice(salt);
         nonce[SALT_LENGTH..].copy_from_slice(&iv);
         aead::Nonce::assume_unique_for_key(nonce)

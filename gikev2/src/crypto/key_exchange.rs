@@ -89,25 +89,16 @@ impl Curve {
         let public = key
             .compute_public_key()
             .map_err(|_| KeyExchangeError::Entropy(self.method))?;
-        let octets = public.as_ref();
-        let octets = if self.has_point_prefix {
-            octets.get(1..).unwrap_or_default()
-        } else {
-            octets
-        };
-        Ok(octets.to_vec())
+        let prefix = usize::from(self.has_point_prefix);
+        Ok(public.as_ref().get(prefix..).unwrap_or_default().to_vec())
     }
 
     /// The shared secret: for the NIST curves the x coordinate alone (RFC 5903 §7).
     fn agree(self, key: &PrivateKey, peer: &[u8]) -> Result<Secret, KeyExchangeError> {
         check_length(self.method, self.public_length, peer)?;
-        let mut encoded = Vec::with_capacity(self.public_length + 1);
-        if self.has_point_prefix {
-            encoded.push(4);
-        }
-        encoded.extend_from_slice(peer);
+        let prefix: &[u8] = if self.has_point_prefix { &[4] } else { &[] };
         let invalid = KeyExchangeError::InvalidPublicValue(self.method);
-        let peer = UnparsedPublicKey::new(self.algorithm, encoded);
+        let peer = UnparsedPublicKey::new(self.algorithm, [prefix, peer].concat());
         agreement::agree(key, peer, invalid, |secret| {
             // RFC 8031 §3.2: an all-zero result means a point of small order.
             if secret.iter().all(|octet| *octet == 0) {

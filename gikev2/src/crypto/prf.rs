@@ -84,13 +84,9 @@ impl Prf {
         while octets.len() < length {
             counter = counter.checked_add(1).ok_or(TooLong { length })?;
             let counter_octet = [counter];
-            let mut parts = Vec::with_capacity(seed.len() + 2);
-            parts.push(previous.as_bytes());
-            parts.extend_from_slice(seed);
-            parts.push(&counter_octet);
-            let block = compute_with(&key, &parts);
-            octets.extend_from_slice(block.as_bytes());
-            previous = block;
+            let parts = [&[previous.as_bytes()][..], seed, &[&counter_octet[..]]].concat();
+            previous = compute_with(&key, &parts);
+            octets.extend_from_slice(previous.as_bytes());
         }
         octets.truncate(length);
         Ok(Secret::new(octets))

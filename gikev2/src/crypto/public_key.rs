@@ -52,14 +52,11 @@ impl PublicKey {
         if der.len() > MOST_OCTETS {
             return Err(SignatureError::PublicKey);
         }
-        let (rest, spki) =
-            SubjectPublicKeyInfo::from_der(der).map_err(|_| SignatureError::PublicKey)?;
-        if !rest.is_empty() {
+        let Ok(([], spki)) = SubjectPublicKeyInfo::from_der(der) else {
             return Err(SignatureError::PublicKey);
-        }
-        let kind = kind(&spki)?;
+        };
         Ok(Self {
-            kind,
+            kind: kind(&spki)?,
             key: spki.subject_public_key.data.to_vec(),
             spki: der.to_vec(),
         })
@@ -108,7 +105,23 @@ impl PublicKey {
         &self,
         algorithm: SignatureAlgorithm,
     ) -> Option<&'static dyn VerificationAlgorithm> {
-        verification(self.kind, algorithm)
+        let kind = match self.kind {
+            Kind::RsaPss(bound) if bound == algorithm => Kind::Rsa,
+            kind => kind,
+        };
+        Some(match (kind, algorithm) {
+            (Kind::Rsa, SignatureAlgorithm::RsaPssSha256) => &RSA_PSS_2048_8192_SHA256,
+            (Kind::Rsa, SignatureAlgorithm::RsaPssSha384) => &RSA_PSS_2048_8192_SHA384,
+            (Kind::Rsa, SignatureAlgorithm::RsaPssSha512) => &RSA_PSS_2048_8192_SHA512,
+            (Kind::P256, SignatureAlgorithm::EcdsaSha256) => &ECDSA_P256_SHA256_ASN1,
+            (Kind::P256, SignatureAlgorithm::EcdsaSha384) => &ECDSA_P256_SHA384_ASN1,
+            (Kind::P256, SignatureAlgorithm::EcdsaSha512) => &ECDSA_P256_SHA512_ASN1,
+            (Kind::P384, SignatureAlgorithm::EcdsaSha256) => &ECDSA_P384_SHA256_ASN1,
+            (Kind::P384, SignatureAlgorithm::EcdsaSha384) => &ECDSA_P384_SHA384_ASN1,
+            (Kind::P384, SignatureAlgorithm::EcdsaSha512) => &ECDSA_P384_SHA512_ASN1,
+            (Kind::Ed25519, SignatureAlgorithm::Ed25519) => &ED25519,
+            _ => return None,
+        })
     }
 
     /// Verifies with an algorithm of the library.
@@ -122,29 +135,6 @@ impl PublicKey {
             .verify(message, signature)
             .map_err(|_| SignatureError::Invalid)
     }
-}
-
-fn verification(
-    kind: Kind,
-    algorithm: SignatureAlgorithm,
-) -> Option<&'static dyn VerificationAlgorithm> {
-    let kind = match kind {
-        Kind::RsaPss(bound) if bound == algorithm => Kind::Rsa,
-        kind => kind,
-    };
-    Some(match (kind, algorithm) {
-        (Kind::Rsa, SignatureAlgorithm::RsaPssSha256) => &RSA_PSS_2048_8192_SHA256,
-        (Kind::Rsa, SignatureAlgorithm::RsaPssSha384) => &RSA_PSS_2048_8192_SHA384,
-        (Kind::Rsa, SignatureAlgorithm::RsaPssSha512) => &RSA_PSS_2048_8192_SHA512,
-        (Kind::P256, SignatureAlgorithm::EcdsaSha256) => &ECDSA_P256_SHA256_ASN1,
-        (Kind::P256, SignatureAlgorithm::EcdsaSha384) => &ECDSA_P256_SHA384_ASN1,
-        (Kind::P256, SignatureAlgorithm::EcdsaSha512) => &ECDSA_P256_SHA512_ASN1,
-        (Kind::P384, SignatureAlgorithm::EcdsaSha256) => &ECDSA_P384_SHA256_ASN1,
-        (Kind::P384, SignatureAlgorithm::EcdsaSha384) => &ECDSA_P384_SHA384_ASN1,
-        (Kind::P384, SignatureAlgorithm::EcdsaSha512) => &ECDSA_P384_SHA512_ASN1,
-        (Kind::Ed25519, SignatureAlgorithm::Ed25519) => &ED25519,
-        _ => return None,
-    })
 }
 
 fn kind(spki: &SubjectPublicKeyInfo<'_>) -> Result<Kind, SignatureError> {

@@ -17,92 +17,23 @@ pub const LEAST_RSA_BITS: usize = 2048;
 
 /// DER AlgorithmIdentifier of RSASSA-PSS with a hash of SHA-2, MGF1 with the same hash, and a salt of the hash's length
 /// (RFC 7427 A.4). The hashes' object identifiers differ in the last octet only.
-const fn rsa_pss_identifier(hash: u8, salt_length: u8) -> [u8; 67] {
+const fn rsa_pss_identifier(hash: u8, salt: u8) -> [u8; 67] {
     [
-        0x30,
-        0x41,
-        0x06,
-        0x09,
-        0x2a,
-        0x86,
-        0x48,
-        0x86,
-        0xf7,
-        0x0d,
-        0x01,
-        0x01,
-        0x0a,
-        0x30,
-        0x34,
-        0xa0,
-        0x0f,
-        0x30,
-        0x0d,
-        0x06,
-        0x09,
-        0x60,
-        0x86,
-        0x48,
-        0x01,
-        0x65,
-        0x03,
-        0x04,
-        0x02,
-        hash,
-        0x05,
-        0x00,
-        0xa1,
-        0x1c,
-        0x30,
-        0x1a,
-        0x06,
-        0x09,
-        0x2a,
-        0x86,
-        0x48,
-        0x86,
-        0xf7,
-        0x0d,
-        0x01,
-        0x01,
-        0x08,
-        0x30,
-        0x0d,
-        0x06,
-        0x09,
-        0x60,
-        0x86,
-        0x48,
-        0x01,
-        0x65,
-        0x03,
-        0x04,
-        0x02,
-        hash,
-        0x05,
-        0x00,
-        0xa2,
-        0x03,
-        0x02,
-        0x01,
-        salt_length,
+        0x30, 0x41, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x0a, 0x30, 0x34,
+        0xa0, 0x0f, 0x30, 0x0d, 0x06, 0x09, 0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, hash,
+        0x05, 0x00, 0xa1, 0x1c, 0x30, 0x1a, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01,
+        0x01, 0x08, 0x30, 0x0d, 0x06, 0x09, 0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, hash,
+        0x05, 0x00, 0xa2, 0x03, 0x02, 0x01, salt,
     ]
 }
-const RSA_PSS_SHA256_IDENTIFIER: &[u8] = &rsa_pss_identifier(1, 32);
-const RSA_PSS_SHA384_IDENTIFIER: &[u8] = &rsa_pss_identifier(2, 48);
-const RSA_PSS_SHA512_IDENTIFIER: &[u8] = &rsa_pss_identifier(3, 64);
-/// DER AlgorithmIdentifier of ECDSA with SHA-256 (RFC 7427 A.3).
-const ECDSA_SHA256_IDENTIFIER: &[u8] = &[
-    0x30, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02,
-];
-/// DER AlgorithmIdentifier of ECDSA with SHA-384 (RFC 7427 A.3).
-const ECDSA_SHA384_IDENTIFIER: &[u8] = &[
-    0x30, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x03,
-];
-/// DER AlgorithmIdentifier of ECDSA with SHA-512 (RFC 7427 A.3).
-const ECDSA_SHA512_IDENTIFIER: &[u8] = &[
-    0x30, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x04,
-];
+
+/// DER AlgorithmIdentifier of ECDSA with a hash of SHA-2 (RFC 7427 A.3).
+const fn ecdsa_identifier(hash: u8) -> [u8; 12] {
+    [
+        0x30, 0x0a, 0x06, 0x08, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, hash,
+    ]
+}
+
 /// DER AlgorithmIdentifier of Ed25519 (RFC 8420 §2).
 const ED25519_IDENTIFIER: &[u8] = &[0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70];
 
@@ -140,13 +71,13 @@ impl SignatureAlgorithm {
     /// Its DER AlgorithmIdentifier, exactly as it stands in AUTH payloads and GCAUTH transforms.
     pub fn algorithm_identifier(self) -> &'static [u8] {
         match self {
-            Self::EcdsaSha256 => ECDSA_SHA256_IDENTIFIER,
-            Self::EcdsaSha384 => ECDSA_SHA384_IDENTIFIER,
-            Self::EcdsaSha512 => ECDSA_SHA512_IDENTIFIER,
+            Self::EcdsaSha256 => &const { ecdsa_identifier(2) },
+            Self::EcdsaSha384 => &const { ecdsa_identifier(3) },
+            Self::EcdsaSha512 => &const { ecdsa_identifier(4) },
             Self::Ed25519 => ED25519_IDENTIFIER,
-            Self::RsaPssSha256 => RSA_PSS_SHA256_IDENTIFIER,
-            Self::RsaPssSha384 => RSA_PSS_SHA384_IDENTIFIER,
-            Self::RsaPssSha512 => RSA_PSS_SHA512_IDENTIFIER,
+            Self::RsaPssSha256 => &const { rsa_pss_identifier(1, 32) },
+            Self::RsaPssSha384 => &const { rsa_pss_identifier(2, 48) },
+            Self::RsaPssSha512 => &const { rsa_pss_identifier(3, 64) },
         }
     }
 
@@ -240,12 +171,7 @@ impl PrivateKey {
     /// [`SignatureError::PrivateKey`] when it is something else, [`SignatureError::WeakKey`] for a short RSA key.
     pub fn from_pkcs8(der: &[u8]) -> Result<Self, SignatureError> {
         if let Ok(key) = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der) {
-            let spki = spki(key.public_key())?;
-            return Ok(Self {
-                key: Key::Ed25519(key),
-                algorithm: SignatureAlgorithm::Ed25519,
-                spki,
-            });
+            return Self::new(Key::Ed25519(key), SignatureAlgorithm::Ed25519);
         }
         Self::ecdsa(|curve| EcdsaKeyPair::from_pkcs8(curve, der))
             .or_else(|_| Self::rsa(RsaKeyPair::from_pkcs8(der)))
@@ -268,26 +194,11 @@ impl PrivateKey {
     fn ecdsa(
         read: impl Fn(&'static EcdsaSigningAlgorithm) -> Result<EcdsaKeyPair, KeyRejected>,
     ) -> Result<Self, SignatureError> {
-        for (algorithm, curve) in [
-            (
-                SignatureAlgorithm::EcdsaSha256,
-                &ECDSA_P256_SHA256_ASN1_SIGNING,
-            ),
-            (
-                SignatureAlgorithm::EcdsaSha384,
-                &ECDSA_P384_SHA384_ASN1_SIGNING,
-            ),
-        ] {
-            if let Ok(key) = read(curve) {
-                let spki = spki(key.public_key())?;
-                return Ok(Self {
-                    key: Key::Ecdsa(key),
-                    algorithm,
-                    spki,
-                });
-            }
+        if let Ok(key) = read(&ECDSA_P256_SHA256_ASN1_SIGNING) {
+            return Self::new(Key::Ecdsa(key), SignatureAlgorithm::EcdsaSha256);
         }
-        Err(SignatureError::PrivateKey)
+        let key = read(&ECDSA_P384_SHA384_ASN1_SIGNING).map_err(|_| SignatureError::PrivateKey)?;
+        Self::new(Key::Ecdsa(key), SignatureAlgorithm::EcdsaSha384)
     }
 
     fn rsa(key: Result<RsaKeyPair, KeyRejected>) -> Result<Self, SignatureError> {
@@ -296,10 +207,18 @@ impl PrivateKey {
         if bits < LEAST_RSA_BITS {
             return Err(SignatureError::WeakKey { bits });
         }
-        let spki = spki(key.public_key())?;
+        Self::new(Key::Rsa(Box::new(key)), SignatureAlgorithm::RsaPssSha256)
+    }
+
+    fn new(key: Key, algorithm: SignatureAlgorithm) -> Result<Self, SignatureError> {
+        let spki = match &key {
+            Key::Rsa(key) => spki(key.public_key()),
+            Key::Ecdsa(key) => spki(key.public_key()),
+            Key::Ed25519(key) => spki(key.public_key()),
+        }?;
         Ok(Self {
-            key: Key::Rsa(Box::new(key)),
-            algorithm: SignatureAlgorithm::RsaPssSha256,
+            key,
+            algorithm,
             spki,
         })
     }

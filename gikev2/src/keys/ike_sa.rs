@@ -40,8 +40,6 @@ pub struct IkeSaKeys {
     pub initiator_proof: Secret,
     /// SK_pr.
     pub responder_proof: Secret,
-    #[cfg(debug_assertions)]
-    dissection: [Secret; 2],
 }
 
 impl IkeSaKeys {
@@ -65,14 +63,12 @@ impl IkeSaKeys {
     /// # Errors
     /// [`DerivationError`].
     pub fn mixed(&self, seed: &KeySeed<'_>, shared: &Secret) -> Result<Self, DerivationError> {
-        let skeyseed = self.prf.compute(
-            self.derivation.as_bytes(),
-            &[
-                shared.as_bytes(),
-                seed.initiator_nonce,
-                seed.responder_nonce,
-            ],
-        );
+        let parts = [
+            shared.as_bytes(),
+            seed.initiator_nonce,
+            seed.responder_nonce,
+        ];
+        let skeyseed = self.prf.compute(self.derivation.as_bytes(), &parts);
         Self::expand(self.prf, self.aead, seed, &skeyseed)
     }
 
@@ -98,15 +94,12 @@ impl IkeSaKeys {
             .map_err(|_| DerivationError)
     }
 
-    /// SK_d, and SK_ei and SK_er each with its salt, for a dissector. Release builds neither have this nor keep the octets.
+    /// SK_d, and SK_ei and SK_er each with its salt, for a dissector. Absent from release builds.
     #[cfg(debug_assertions)]
     pub(crate) fn dissection(&self) -> [Secret; 3] {
-        let [initiator, responder] = &self.dissection;
-        [
-            self.derivation.duplicate(),
-            initiator.duplicate(),
-            responder.duplicate(),
-        ]
+        let initiator = self.initiator_encryption.material();
+        let responder = self.responder_encryption.material();
+        [&self.derivation, initiator, responder].map(Secret::duplicate)
     }
 
     fn expand(
@@ -115,48 +108,26 @@ impl IkeSaKeys {
         seed: &KeySeed<'_>,
         skeyseed: &Secret,
     ) -> Result<Self, DerivationError> {
-        let lengths = [
-            prf.length(),
-            aead.keying_material_length(),
-            aead.keying_material_length(),
-            prf.length(),
-            prf.length(),
+        let (key, sealing) = (prf.length(), aead.keying_material_length());
+        let parts = [
+            seed.initiator_nonce,
+            seed.responder_nonce,
+            seed.initiator_spi,
+            seed.responder_spi,
         ];
-        let material = prf
-            .plus(
-                skeyseed.as_bytes(),
-                &[
-                    seed.initiator_nonce,
-                    seed.responder_nonce,
-                    seed.initiator_spi,
-                    seed.responder_spi,
-                ],
-                lengths.iter().sum(),
-            )
-            .map_err(|_| DerivationError)?;
+        let material = prf.plus(skeyseed.as_bytes(), &parts, 3 * key + 2 * sealing);
+        let material = material.map_err(|_| DerivationError)?;
         let mut rest = material.as_bytes();
-        let [
-            derivation,
-            initiator,
-            responder,
-            initiator_proof,
-            responder_proof,
-        ] = lengths.map(|length| {
-            // The material has exactly the sum of the lengths.
-            let (key, behind) = rest.split_at(length.min(rest.len()));
-            rest = behind;
-            key
-        });
+        let mut next = |length| rest.split_off(..length).ok_or(DerivationError);
+        let cipher = |material| AeadKey::new(aead, material).map_err(|_| DerivationError);
         Ok(Self {
             prf,
             aead,
-            derivation: Secret::from_slice(derivation),
-            initiator_encryption: AeadKey::new(aead, initiator).map_err(|_| DerivationError)?,
-            responder_encryption: AeadKey::new(aead, responder).map_err(|_| DerivationError)?,
-            initiator_proof: Secret::from_slice(initiator_proof),
-            responder_proof: Secret::from_slice(responder_proof),
-            #[cfg(debug_assertions)]
-            dissection: [initiator, responder].map(Secret::from_slice),
+            derivation: Secret::from_slice(next(key)?),
+            initiator_encryption: cipher(next(sealing)?)?,
+            responder_encryption: cipher(next(sealing)?)?,
+            initiator_proof: Secret::from_slice(next(key)?),
+            responder_proof: Secret::from_slice(next(key)?),
         })
     }
 }

@@ -46,11 +46,6 @@ pub struct Found {
 }
 
 impl WorkingKeyPath {
-    /// A path without keys.
-    pub fn empty() -> Self {
-        Self::default()
-    }
-
     /// The Key IDs, from the one nearest the root to the leaf.
     pub fn key_ids(&self) -> impl Iterator<Item = u32> {
         self.keys.iter().map(|key| key.key_id)
@@ -189,7 +184,7 @@ mod tests {
             wrapped(3, 7, &key(7), &[3; 32]),
             wrapped(7, 0, &key(200), &[7; 32]),
         ];
-        WorkingKeyPath::empty()
+        WorkingKeyPath::default()
             .follow(&key(200), &sa_keys, &wrap_keys)
             .unwrap_or_else(|error| panic!("a path to GSK_w: {error}"))
     }
@@ -272,7 +267,7 @@ mod tests {
             wrapped(2, 1, &key(1), &[2; 32]),
         ];
         assert_eq!(
-            WorkingKeyPath::empty()
+            WorkingKeyPath::default()
                 .follow(&key(9), &sa_keys, &wrap_keys)
                 .err(),
             Some(TreeError::NoPath)

@@ -24,18 +24,8 @@ pub fn wrap(key_wrap_key: &Secret, key: &[u8]) -> Result<Vec<u8>, WrapError> {
         return Err(WrapError);
     }
     let mut output = [0; MOST_WRAPPED + 8];
-    let wrapped = match key_wrap_key.len() {
-        16 => AesKek::new(&AES_128, key_wrap_key.as_bytes()).and_then(|kek| {
-            kek.wrap_with_padding(key, &mut output)
-                .map(|octets| octets.to_vec())
-        }),
-        32 => AesKek::new(&AES_256, key_wrap_key.as_bytes()).and_then(|kek| {
-            kek.wrap_with_padding(key, &mut output)
-                .map(|octets| octets.to_vec())
-        }),
-        _ => return Err(WrapError),
-    };
-    wrapped.map_err(|_| WrapError)
+    let wrapped = cipher(key_wrap_key)?.wrap_with_padding(key, &mut output);
+    Ok(wrapped.map_err(|_| WrapError)?.to_vec())
 }
 
 /// Unwraps what [`wrap`] made.
@@ -48,18 +38,17 @@ pub fn unwrap(key_wrap_key: &Secret, wrapped: &[u8]) -> Result<Secret, WrapError
         return Err(WrapError);
     }
     let mut output = Zeroizing::new([0; MOST_WRAPPED + 8]);
-    let key = match key_wrap_key.len() {
-        16 => AesKek::new(&AES_128, key_wrap_key.as_bytes()).and_then(|kek| {
-            kek.unwrap_with_padding(wrapped, output.as_mut_slice())
-                .map(|octets| Secret::from_slice(octets))
-        }),
-        32 => AesKek::new(&AES_256, key_wrap_key.as_bytes()).and_then(|kek| {
-            kek.unwrap_with_padding(wrapped, output.as_mut_slice())
-                .map(|octets| Secret::from_slice(octets))
-        }),
+    let key = cipher(key_wrap_key)?.unwrap_with_padding(wrapped, output.as_mut_slice());
+    Ok(Secret::from_slice(key.map_err(|_| WrapError)?))
+}
+
+fn cipher(key_wrap_key: &Secret) -> Result<AesKek, WrapError> {
+    let algorithm = match key_wrap_key.len() {
+        16 => &AES_128,
+        32 => &AES_256,
         _ => return Err(WrapError),
     };
-    key.map_err(|_| WrapError)
+    AesKek::new(algorithm, key_wrap_key.as_bytes()).map_err(|_| WrapError)
 }
 
 #[cfg(test)]

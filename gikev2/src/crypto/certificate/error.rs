@@ -119,16 +119,10 @@ impl CertificateError {
 
 /// Date and time of day, in UTC. A certificate's own limits always have one; what is beyond the calendar stays a number.
 fn moment(seconds: i64) -> String {
-    x509_parser::time::ASN1Time::from_timestamp(seconds).map_or_else(
-        |_| format!("second {seconds} since 1970"),
-        |time| {
-            let time = time.to_datetime();
-            format!(
-                "{} at {:02}:{:02} UTC",
-                time.date(),
-                time.hour(),
-                time.minute()
-            )
-        },
-    )
+    let Ok(time) = x509_parser::time::ASN1Time::from_timestamp(seconds) else {
+        return format!("second {seconds} since 1970");
+    };
+    let time = time.to_datetime();
+    let (date, hour, minute) = (time.date(), time.hour(), time.minute());
+    format!("{date} at {hour:02}:{minute:02} UTC")
 }

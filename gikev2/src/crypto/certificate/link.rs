@@ -62,17 +62,13 @@ pub(super) fn issued(issuer: &X509Certificate<'_>, certificate: &X509Certificate
         return false;
     }
     // A certificate is a SEQUENCE of what is signed, the algorithm and the signature.
-    let behind = content(certificate.as_raw())
-        .and_then(|inside| inside.get(certificate.tbs_certificate.as_ref().len()..));
+    let signed: &[u8] = certificate.tbs_certificate.as_ref();
+    let behind = content(certificate.as_raw()).and_then(|inside| inside.get(signed.len()..));
     let Some(algorithm) = behind.and_then(|behind| signature_algorithm(&key, behind)) else {
         return false;
     };
-    key.verify_with(
-        algorithm,
-        certificate.tbs_certificate.as_ref(),
-        &certificate.signature_value.data,
-    )
-    .is_ok()
+    let signature = &certificate.signature_value.data;
+    key.verify_with(algorithm, signed, signature).is_ok()
 }
 
 /// Why none of the `known` authorities issued `certificate`.
@@ -120,10 +116,8 @@ pub(super) fn check_validity(
     now: i64,
 ) -> Result<(), CertificateError> {
     let validity = certificate.validity();
-    let (not_before, not_after) = (
-        validity.not_before.timestamp(),
-        validity.not_after.timestamp(),
-    );
+    let not_before = validity.not_before.timestamp();
+    let not_after = validity.not_after.timestamp();
     if now > not_after {
         return Err(CertificateError::Expired {
             subject: subject(certificate),

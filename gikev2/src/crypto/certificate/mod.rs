@@ -136,22 +136,14 @@ impl TrustAnchors {
                 let ends = ends.min(anchor.validity().not_after.timestamp());
                 return describe(own, ends);
             }
-            let issuer = certificates
-                .iter()
-                .skip(1)
-                .find(|candidate| issued(candidate, current));
-            current = match issuer {
-                Some(issuer) => {
-                    may_issue(issuer, below)?;
-                    self.check_issuer(issuer, &path)?;
-                    path.push(issuer);
-                    issuer
-                }
-                None => {
-                    let known = anchors.iter().chain(certificates.iter().skip(1));
-                    return Err(not_issued(current, known));
-                }
+            let sent = certificates.iter().skip(1);
+            let Some(issuer) = sent.clone().find(|candidate| issued(candidate, current)) else {
+                return Err(not_issued(current, anchors.iter().chain(sent)));
             };
+            may_issue(issuer, below)?;
+            self.check_issuer(issuer, &path)?;
+            path.push(issuer);
+            current = issuer;
         }
         Err(CertificateError::TooLong)
     }

@@ -1,7 +1,5 @@
 //! A certificate that leads to a trust anchor, and the identities it vouches for (RFC 4945 §3.1).
 
-use std::net::IpAddr;
-
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
@@ -81,24 +79,13 @@ pub(super) fn describe(
     certificate: &X509Certificate<'_>,
     not_after: i64,
 ) -> Result<PeerCertificate, CertificateError> {
-    let names = certificate
-        .subject_alternative_name()
-        .ok()
-        .flatten()
-        .map(|extension| {
-            extension
-                .value
-                .general_names
-                .iter()
-                .filter_map(identification)
-                .collect()
-        })
-        .unwrap_or_default();
+    let extension = certificate.subject_alternative_name().ok().flatten();
+    let names = extension.iter().flat_map(|it| &it.value.general_names);
     Ok(PeerCertificate {
         der: certificate.as_raw().to_vec(),
         subject: subject(certificate),
         subject_der: certificate.subject().as_raw().to_vec(),
-        names,
+        names: names.filter_map(identification).collect(),
         public_key: public_key(certificate)?,
         not_after,
     })
@@ -109,12 +96,8 @@ fn identification(name: &GeneralName<'_>) -> Option<Identification> {
         GeneralName::DNSName(name) => Some(Identification::fqdn(name)),
         GeneralName::RFC822Name(address) => Some(Identification::mail(address)),
         GeneralName::IPAddress(octets) => match octets.len() {
-            4 => Some(Identification::address(IpAddr::from(
-                <[u8; 4]>::try_from(*octets).ok()?,
-            ))),
-            16 => Some(Identification::address(IpAddr::from(
-                <[u8; 16]>::try_from(*octets).ok()?,
-            ))),
+            4 => Some(Identification::new(IdType::IPV4_ADDRESS, octets)),
+            16 => Some(Identification::new(IdType::IPV6_ADDRESS, octets)),
             _ => None,
         },
         _ => None,

@@ -346,7 +346,7 @@ impl Leaf {
             kwk_id: 0,
             encrypted,
         });
-        let found = WorkingKeyPath::empty()
+        let found = WorkingKeyPath::default()
             .follow(&default, &[keys.sa_key], &wrap_keys)
             .expect("a path");
         assert!(&found.key == material);
