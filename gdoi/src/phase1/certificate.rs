@@ -85,10 +85,8 @@ impl Credentials {
         let identity = self.identity.body();
         let proof = keys.proof(role, exchanged, &identity);
         let signature = self.key.sign_proof(proof.as_bytes(), entropy);
-        let signature = signature.map_err(|_| WriteError::Invalid {
-            field: "signature",
-            expected: "a key that signs",
-        })?;
+        let signature =
+            signature.map_err(|_| WriteError::invalid("signature", "a key that signs"))?;
         let mut chain = Chain::new();
         chain.push_octets(PayloadType::IDENTIFICATION, &identity)?;
         push_encoded(&mut chain, PayloadType::CERTIFICATE, &self.chain)?;

@@ -1,6 +1,6 @@
 //! Messages of main mode that look alike from both ends (RFC 2409 §5.4).
 
-use gikev2::wire::{Identification, ParseError, WriteError};
+use gikev2::wire::{Field, Identification, WriteError};
 
 use super::keys::{Exchanged, Keys, Role};
 use super::nat::Discovery;
@@ -15,12 +15,8 @@ pub(crate) fn clear_payloads<'a>(
     message: &'a [u8],
 ) -> Result<Payloads<'a>, WireError> {
     if header.is_encrypted() {
-        return Err(WireError::Format(ParseError::Value {
-            field: "flags",
-            offset: 19,
-            expected: "without encryption",
-            found: u64::from(header.flags),
-        }));
+        let field = Field::at("flags", 19);
+        return Err(field.invalid("without encryption", header.flags).into());
     }
     let octets = message.get(HEADER_LENGTH..).unwrap_or_default();
     let next = header.next_payload;

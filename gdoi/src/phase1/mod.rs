@@ -19,7 +19,7 @@ pub(crate) use proposal::{Method, choose, offer};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use gikev2::wire::{Identification, ParseError, WriteError};
+use gikev2::wire::{Field, Identification, WriteError};
 
 use crate::wire::{Chain, PayloadType, Payloads, WireError};
 
@@ -49,12 +49,8 @@ pub(crate) fn nonce<'a>(payloads: &Payloads<'a>) -> Result<&'a [u8], WireError> 
     if NONCE_LENGTHS.contains(&nonce.len()) {
         return Ok(nonce);
     }
-    Err(WireError::Format(ParseError::Length {
-        field: "nonce",
-        offset: payload.offset,
-        expected: "8 to 256",
-        found: nonce.len(),
-    }))
+    let field = Field::at("nonce", payload.offset);
+    Err(field.wrong_length("8 to 256", nonce.len()).into())
 }
 
 /// Whether a peer at `address` may call itself `identity` without more: by that address.

@@ -124,8 +124,8 @@ impl Proposal {
         HASH.write(&mut writer, self.hash);
         AUTHENTICATION.write(&mut writer, method);
         GROUP.write(&mut writer, self.group);
-        writer.basic(LIFE_TYPE, SECONDS);
-        writer.variable(LIFE_DURATION, &lifetime_seconds.to_be_bytes())?;
+        writer.short_attribute(LIFE_TYPE, SECONDS);
+        writer.long_attribute(LIFE_DURATION, &lifetime_seconds.to_be_bytes())?;
         Ok(writer.octets().to_vec())
     }
 }

@@ -31,12 +31,8 @@ pub(crate) struct Opened {
 
 impl Opened {
     pub(crate) fn payloads(&self) -> Result<Payloads<'_>, WireError> {
-        Ok(Payloads::parse(
-            self.first,
-            &self.octets,
-            HEADER_LENGTH,
-            End::Padded,
-        )?)
+        let payloads = Payloads::parse(self.first, &self.octets, HEADER_LENGTH, End::Padded);
+        Ok(payloads?)
     }
 }
 
@@ -46,13 +42,10 @@ impl Protection {
         keys::iv(self.hash, &[&last, &message_id.to_be_bytes()])
     }
 
-    /// The HASH of a message: over its ID, what `parts` add, and the payloads behind the HASH.
-    pub(crate) fn hash(&self, message_id: u32, parts: &[&[u8]]) -> Secret {
+    /// The HASH of a message: over its ID, the nonces, and the payloads behind the HASH.
+    fn hash(&self, message_id: u32, nonces: &[u8], payloads: &[u8]) -> Secret {
         let message_id = message_id.to_be_bytes();
-        let parts: Vec<&[u8]> = [&message_id[..]]
-            .into_iter()
-            .chain(parts.iter().copied())
-            .collect();
+        let parts = [&message_id[..], nonces, payloads];
         self.hash.hmac(self.authentication.as_bytes(), &parts)
     }
 
@@ -76,12 +69,8 @@ impl Protection {
             flags: ENCRYPTED,
             message_id,
         };
-        let length = HEADER_LENGTH.saturating_add(encrypted.len());
         let next_iv = last_block(&encrypted).ok_or(failed)?;
-        Ok((
-            [&header.to_bytes(length)?[..], &encrypted].concat(),
-            next_iv,
-        ))
+        Ok((header.message(&encrypted)?, next_iv))
     }
 
     /// As [`Self::seal`], with the HASH of the message in front of `content`. `nonces` are hashed in between.
@@ -93,7 +82,7 @@ impl Protection {
         nonces: &[u8],
         content: &Chain,
     ) -> Result<(Vec<u8>, Iv), WriteError> {
-        let hash = self.hash(message_id, &[nonces, content.octets()]);
+        let hash = self.hash(message_id, nonces, content.octets());
         let mut chain = Chain::new();
         chain.push_octets(PayloadType::HASH, hash.as_bytes())?;
         chain.append(content);
@@ -122,7 +111,7 @@ impl Protection {
     ) -> Option<Payloads<'a>> {
         let payloads = opened.payloads().ok()?;
         let (hash, covered) = payloads.hashed().ok()?;
-        self.hash(message_id, &[nonces, covered])
+        self.hash(message_id, nonces, covered)
             .matches(hash)
             .then_some(payloads)
     }

@@ -3,7 +3,7 @@
 //! Its key comes from the KEK, which every member has: it shows that some member got the message, and the identity in it is that
 //! member's word.
 
-use gikev2::wire::{Identification, ParseError, RekeySpi, WriteError};
+use gikev2::wire::{Field, Identification, RekeySpi, WriteError};
 
 use super::Kek;
 use crate::crypto::HashAlgorithm;
@@ -56,12 +56,8 @@ pub fn build(kek: &Kek, number: u32, identity: &Identification) -> Result<Vec<u8
 pub fn parse(message: &[u8]) -> Result<Acknowledgement, WireError> {
     let header = Header::parse(message)?;
     if header.exchange != ExchangeType::GROUPKEY_PUSH_ACK {
-        return Err(WireError::Format(ParseError::Value {
-            field: "exchange type",
-            offset: 18,
-            expected: "35, GROUPKEY-PUSH-ACK",
-            found: u64::from(header.exchange.0),
-        }));
+        let (field, found) = (Field::at("exchange type", 18), header.exchange.0);
+        return Err(field.invalid("35, GROUPKEY-PUSH-ACK", found).into());
     }
     let payloads = clear_payloads(&header, message)?;
     let (hash, covered) = payloads.hashed()?;

@@ -4,6 +4,7 @@
 
 use gikev2::Entropy;
 use gikev2::wire::WriteError;
+use gikev2::wire::payload::PAYLOAD_HEADER_LENGTH;
 
 use super::{Kek, SIGNED};
 use crate::crypto::{SignatureError, SigningKey};
@@ -12,9 +13,6 @@ use crate::wire::{
     Chain, Delete, ENCRYPTED, ExchangeType, GroupPolicy, HEADER_LENGTH, Header, KeyDownload,
     PayloadType,
 };
-
-/// Octets of a generic payload header.
-const GENERIC_HEADER: usize = 4;
 
 /// What a PUSH says.
 pub struct PushMessage<'a> {
@@ -63,7 +61,7 @@ pub fn build(
     // The length in the signed header counts the signature but no padding: RFC 6407 §4 leaves it open, and the reference
     // implementation does so.
     let length = HEADER_LENGTH.saturating_add(chain.octets().len());
-    let signed = chain.octets().len() - GENERIC_HEADER - signature_length;
+    let signed = chain.octets().len() - PAYLOAD_HEADER_LENGTH - signature_length;
     let signature = key.sign(
         &[SIGNED, &header.to_bytes(length)?, &chain.octets()[..signed]],
         entropy,
@@ -74,8 +72,7 @@ pub fn build(
     chain.replace_end(&signature);
     let encrypted = kek.key.encrypt(&kek.iv, chain.octets());
     let encrypted = encrypted.ok_or(SignatureError::Signing)?;
-    let length = HEADER_LENGTH.saturating_add(encrypted.len());
-    Ok([&header.to_bytes(length)?[..], &encrypted].concat())
+    Ok(header.message(&encrypted)?)
 }
 
 fn payloads(message: &PushMessage<'_>) -> Result<Chain, BuildError> {

@@ -1,14 +1,12 @@
 //! Attributes (RFC 2408 §3.3). Some implementations write a number as two octets that another writes with a length: either form
 //! is taken. Values are borrowed, since some are keys.
 
-use gikev2::wire::ParseError;
+use gikev2::wire::attribute::SHORT_FORM;
 use gikev2::wire::reader::Reader;
+use gikev2::wire::writer::Writer;
+use gikev2::wire::{Field, ParseError};
 
 use super::error::WireError;
-use super::writer::Writer;
-
-/// Top bit of an attribute's type: the value is two octets and has no length.
-pub(super) const BASIC: u16 = 0x8000;
 
 /// One attribute as received.
 pub(crate) struct Attribute<'a> {
@@ -23,12 +21,8 @@ impl Attribute<'_> {
         let zeros = self.value.iter().take_while(|octet| **octet == 0).count();
         let digits = self.value.get(zeros..).unwrap_or_default();
         if digits.len() > 4 {
-            return Err(ParseError::Length {
-                field,
-                offset: self.offset,
-                expected: "at most 4 octets",
-                found: self.value.len(),
-            });
+            let field = Field::at(field, self.offset);
+            return Err(field.wrong_length("at most 4 octets", self.value.len()));
         }
         let number = digits.iter();
         Ok(number.fold(0, |number, octet| number << 8 | u32::from(*octet)))
@@ -41,12 +35,7 @@ impl Attribute<'_> {
         expected: &'static str,
         found: u32,
     ) -> ParseError {
-        ParseError::Value {
-            field,
-            offset: self.offset,
-            expected,
-            found: u64::from(found),
-        }
+        Field::at(field, self.offset).invalid(expected, found)
     }
 }
 
@@ -63,13 +52,13 @@ impl<'a> Attributes<'a> {
         while !reader.is_empty() {
             let offset = reader.offset();
             let number = reader.u16("attribute type")?;
-            let value = if number & BASIC == 0 {
+            let value = if number & SHORT_FORM == 0 {
                 reader.length_prefixed_value("attribute value")?
             } else {
                 reader.take("attribute value", 2)?
             };
             all.push(Attribute {
-                number: number & !BASIC,
+                number: number & !SHORT_FORM,
                 value,
                 offset,
             });
@@ -105,8 +94,7 @@ impl<'a> Attributes<'a> {
 
     /// The error for an attribute that must be there.
     pub(super) fn missing(&self, field: &'static str) -> ParseError {
-        let offset = self.offset;
-        ParseError::Missing { field, offset }
+        Field::at(field, self.offset).missing()
     }
 
     /// The number in an attribute, if it is there.
@@ -169,7 +157,7 @@ impl<T: Copy + PartialEq> Choice<T> {
     pub(crate) fn write(&self, writer: &mut Writer, meaning: T) {
         let mut values = self.values.iter();
         if let Some((value, _)) = values.find(|(_, other)| *other == meaning) {
-            writer.basic(self.number, *value);
+            writer.short_attribute(self.number, *value);
         }
     }
 }

@@ -1,14 +1,13 @@
 //! Delete payloads (RFC 2408 §3.15, RFC 6407 §5.9).
 
 use gikev2::wire::reader::Reader;
-use gikev2::wire::writer::length_u16;
+use gikev2::wire::writer::{Writer, length_u16};
 use gikev2::wire::{ParseError, RekeySpi, Spi, WriteError};
 
 use super::error::WireError;
 use super::header::Cookies;
 use super::payload::Payload;
 use super::proposal::DOI_GROUP;
-use super::writer::Writer;
 
 /// What is deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,8 +38,8 @@ impl Delete {
         let mut reader = payload.reader();
         // Older programs name the DOI of IPsec here.
         reader.u32("delete DOI")?;
-        let offset = reader.offset();
-        let protocol = reader.u8("delete protocol")?;
+        let field = reader.field("delete protocol");
+        let protocol = reader.u8(field.name)?;
         let size = reader.u8("delete SPI size")?;
         let count = reader.u16("number of SPIs")?;
         let found = match (protocol, size) {
@@ -54,12 +53,8 @@ impl Delete {
                 Self::Associations(all(&mut reader, count, cookies)?)
             }
             _ => {
-                return Err(WireError::Format(ParseError::Value {
-                    field: "delete protocol",
-                    offset,
-                    expected: "0 with SPIs of 16 octets, or 1 with SPIs of 4 or 16",
-                    found: u64::from(protocol),
-                }));
+                let expected = "0 with SPIs of 16 octets, or 1 with SPIs of 4 or 16";
+                return Err(field.invalid(expected, protocol).into());
             }
         };
         reader.finish("delete")?;

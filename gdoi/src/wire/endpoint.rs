@@ -3,9 +3,8 @@
 use std::net::IpAddr;
 
 use gikev2::wire::reader::Reader;
+use gikev2::wire::writer::Writer;
 use gikev2::wire::{AddressRange, ParseError};
-
-use super::writer::Writer;
 
 /// Types of one address, a subnet and a range, with the octets of an address, for IPv4 and for IPv6.
 const IPV4: ([u8; 3], usize) = ([1, 4, 7], 4);
@@ -31,7 +30,7 @@ impl Endpoint {
 
     /// Reads type, port, length and data.
     pub(super) fn parse(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, ParseError> {
-        let offset = reader.offset();
+        let place = reader.field(field);
         let id_type = reader.u8(field)?;
         let port = reader.u16(field)?;
         let length = usize::from(reader.u8(field)?);
@@ -50,12 +49,8 @@ impl Endpoint {
                     _ => None,
                 }
             });
-        let addresses = addresses.ok_or(ParseError::Value {
-            field,
-            offset,
-            expected: "an address (1, 5), a subnet with a mask of ones and then zeros (4, 6), or a range (7, 8), each with its length",
-            found: u64::from(id_type),
-        })?;
+        let expected = "an address (1, 5), a subnet with a mask of ones and then zeros (4, 6), or a range (7, 8), each with its length";
+        let addresses = addresses.ok_or(place.invalid(expected, id_type))?;
         Ok(Self { addresses, port })
     }
 

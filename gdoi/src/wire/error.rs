@@ -33,14 +33,9 @@ pub(crate) fn expect(
     value: u8,
     expected: &'static str,
 ) -> Result<(), ParseError> {
-    let offset = reader.offset();
-    match reader.u8(field)? {
+    let field = reader.field(field);
+    match reader.u8(field.name)? {
         found if found == value => Ok(()),
-        found => Err(ParseError::Value {
-            field,
-            offset,
-            expected,
-            found: u64::from(found),
-        }),
+        found => Err(field.invalid(expected, found)),
     }
 }

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use gikev2::wire::{ParseError, WriteError};
+use gikev2::wire::writer::Writer;
+use gikev2::wire::{Field, WriteError};
 
 use super::attribute::Attributes;
 use super::error::WireError;
 use super::kek_policy::KekPolicy;
-use super::payload::{Chain, End, Payload, Payloads};
+use super::payload::{Chain, Payload, Payloads};
 use super::proposal::DOI_GROUP;
 use super::registry::PayloadType;
 use super::tek_policy::TekPolicy;
-use super::writer::Writer;
 
 const ACTIVATION_DELAY: u16 = 1;
 const DEACTIVATION_DELAY: u16 = 2;
@@ -57,7 +57,7 @@ impl GroupAssociatedPolicy {
             (SENDER_IDS, self.sender_ids),
         ] {
             if let Some(value) = value {
-                writer.basic(attribute, value);
+                writer.short_attribute(attribute, value);
             }
         }
     }
@@ -81,29 +81,18 @@ impl GroupPolicy {
     /// [`WireError`] names what is missing, malformed, unknown or not supported.
     pub fn parse(payload: &Payload<'_>) -> Result<Self, WireError> {
         let mut reader = payload.reader();
-        let offset = reader.offset();
+        let field = reader.field("DOI and situation");
         let doi = reader.u32("DOI")?;
         let situation = reader.u32("situation")?;
         if (doi, situation) != (DOI_GROUP, 0) {
-            return Err(WireError::Format(ParseError::Value {
-                field: "DOI and situation",
-                offset,
-                expected: "2 and 0",
-                found: u64::from(doi) << 32 | u64::from(situation),
-            }));
+            let found = u64::from(doi) << 32 | u64::from(situation);
+            return Err(field.invalid("2 and 0", found).into());
         }
-        let first_offset = reader.offset();
-        let first = reader.u16("type of the first inner payload")?;
+        let field = reader.field("type of the first inner payload");
+        let first = reader.u16(field.name)?;
         reader.u16("SA reserved")?;
-        let first = u8::try_from(first).map_err(|_| ParseError::Value {
-            field: "type of the first inner payload",
-            offset: first_offset,
-            expected: "at most 255",
-            found: u64::from(first),
-        })?;
-        let inner_offset = reader.offset();
-        let octets = reader.take_rest();
-        let inner = Payloads::parse(PayloadType(first), octets, inner_offset, End::Exact)?;
+        let first = u8::try_from(first).map_err(|_| field.invalid("at most 255", first))?;
+        let inner = Payloads::inside(PayloadType(first), reader)?;
         inner.only(
             &[
                 PayloadType::KEK_POLICY,
@@ -121,16 +110,12 @@ impl GroupPolicy {
                 .map(GroupAssociatedPolicy::parse)
                 .transpose()?,
             teks: inner
-                .iter()
-                .filter(|payload| payload.payload_type == PayloadType::TEK_POLICY)
+                .of_type(PayloadType::TEK_POLICY)
                 .map(TekPolicy::parse)
                 .collect::<Result<_, _>>()?,
         };
         if policy.kek.is_none() && policy.teks.is_empty() {
-            return Err(WireError::Format(ParseError::Missing {
-                field: "SA KEK or SA TEK",
-                offset: first_offset,
-            }));
+            return Err(Field::at("SA KEK or SA TEK", field.offset).missing().into());
         }
         Ok(policy)
     }
@@ -167,10 +152,7 @@ impl GroupPolicy {
             inner.push(PayloadType::TEK_POLICY, |writer| tek.write(writer))?;
         }
         if self.kek.is_none() && self.teks.is_empty() {
-            return Err(WriteError::Invalid {
-                field: "SA",
-                expected: "a policy with a KEK or a TEK",
-            });
+            return Err(WriteError::invalid("SA", "a policy with a KEK or a TEK"));
         }
         writer.u32(DOI_GROUP);
         writer.u32(0);

@@ -1,7 +1,9 @@
 //! The ISAKMP header, 28 octets (RFC 2408 §3.1).
 
+use gikev2::wire::header::check_length;
 use gikev2::wire::reader::Reader;
-use gikev2::wire::{IkeSpi, ParseError, RekeySpi, WriteError};
+use gikev2::wire::writer::at_most;
+use gikev2::wire::{Field, IkeSpi, ParseError, RekeySpi, WriteError};
 
 use super::payload::Chain;
 use super::registry::{ExchangeType, PayloadType};
@@ -80,25 +82,13 @@ impl Header {
         let next_payload = PayloadType(reader.u8("next payload")?);
         let version = reader.u8("version")?;
         if version >> 4 != VERSION >> 4 {
-            return Err(ParseError::Value {
-                field: "version",
-                offset: VERSION_OFFSET,
-                expected: "major version 1",
-                found: u64::from(version),
-            });
+            let field = Field::at("version", VERSION_OFFSET);
+            return Err(field.invalid("major version 1", version));
         }
         let exchange = ExchangeType(reader.u8("exchange type")?);
         let flags = reader.u8("flags")?;
         let message_id = reader.u32("message ID")?;
-        let length = reader.u32("length")?;
-        if usize::try_from(length).ok() != Some(datagram.len()) {
-            return Err(ParseError::Length {
-                field: "length of the message",
-                offset: 24,
-                expected: "the length of the datagram",
-                found: usize::try_from(length).unwrap_or(usize::MAX),
-            });
-        }
+        check_length(&mut reader, datagram)?;
         Ok(Self {
             cookies: Cookies {
                 initiator,
@@ -121,22 +111,12 @@ impl Header {
     /// # Errors
     /// [`WriteError::TooLong`] when the message does not fit a datagram.
     pub fn to_bytes(&self, length: usize) -> Result<[u8; HEADER_LENGTH], WriteError> {
-        if length > LONGEST_MESSAGE {
-            return Err(WriteError::TooLong {
-                field: "message",
-                limit: LONGEST_MESSAGE,
-                found: length,
-            });
-        }
+        at_most("message", LONGEST_MESSAGE, length)?;
         let mut octets = [0; HEADER_LENGTH];
         octets[..8].copy_from_slice(&self.cookies.initiator.0);
         octets[8..16].copy_from_slice(&self.cookies.responder.0);
-        octets[16..20].copy_from_slice(&[
-            self.next_payload.0,
-            VERSION,
-            self.exchange.0,
-            self.flags,
-        ]);
+        let kind = [self.next_payload.0, VERSION, self.exchange.0, self.flags];
+        octets[16..20].copy_from_slice(&kind);
         octets[20..24].copy_from_slice(&self.message_id.to_be_bytes());
         octets[24..].copy_from_slice(&(length as u32).to_be_bytes());
         Ok(octets)
@@ -151,7 +131,12 @@ impl Header {
             next_payload: chain.first(),
             ..self
         };
-        let length = HEADER_LENGTH.saturating_add(chain.octets().len());
-        Ok([&header.to_bytes(length)?, chain.octets()].concat())
+        header.message(chain.octets())
+    }
+
+    /// This header with `body` behind it.
+    pub(crate) fn message(&self, body: &[u8]) -> Result<Vec<u8>, WriteError> {
+        let header = self.to_bytes(HEADER_LENGTH.saturating_add(body.len()))?;
+        Ok([&header[..], body].concat())
     }
 }

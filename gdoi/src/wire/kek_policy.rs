@@ -1,12 +1,12 @@
 //! The SA KEK payload (RFC 6407 §5.3): how PUSH messages are protected.
 
+use gikev2::wire::writer::Writer;
 use gikev2::wire::{RekeySpi, WriteError};
 
 use super::attribute::{Attributes, Choice};
 use super::endpoint::Endpoint;
 use super::error::{WireError, expect};
 use super::payload::Payload;
-use super::writer::Writer;
 use crate::crypto::{AesKeyLength, HashAlgorithm};
 
 const UDP: u8 = 17;
@@ -104,11 +104,11 @@ impl KekPolicy {
         writer.u32(0);
         ALGORITHM.write(writer, ());
         KEY_LENGTH.write(writer, self.key_length);
-        writer.variable(LIFETIME, &self.lifetime_seconds.to_be_bytes())?;
+        writer.long_attribute(LIFETIME, &self.lifetime_seconds.to_be_bytes())?;
         SIGNATURE_HASH.write(writer, self.signature_hash);
         SIGNATURE.write(writer, ());
         if let Some(bits) = self.signature_key_bits {
-            writer.basic(SIGNATURE_KEY_LENGTH, bits);
+            writer.short_attribute(SIGNATURE_KEY_LENGTH, bits);
         }
         if self.acknowledged {
             ACKNOWLEDGEMENT.write(writer, ());

@@ -2,13 +2,12 @@
 
 use gikev2::Secret;
 use gikev2::wire::reader::Reader;
-use gikev2::wire::writer::{length_u8, length_u16};
-use gikev2::wire::{ParseError, RekeySpi, Spi, WriteError};
+use gikev2::wire::writer::{Writer, length_u8, length_u16};
+use gikev2::wire::{Field, ParseError, RekeySpi, Spi, WriteError};
 
 use super::attribute::Attributes;
 use super::error::WireError;
 use super::payload::Payload;
-use super::writer::Writer;
 
 const TEK: u8 = 1;
 const KEK: u8 = 2;
@@ -93,10 +92,10 @@ impl KeyDownload {
     }
 
     fn take_packet(&mut self, reader: &mut Reader<'_>) -> Result<(), ParseError> {
-        let offset = reader.offset();
-        let packet_type = reader.u8("type of a key packet")?;
+        let field = reader.field("type of a key packet");
+        let packet_type = reader.u8(field.name)?;
         reader.u8("reserved octet of a key packet")?;
-        let mut packet = reader.length_prefixed("key packet", 2)?;
+        let mut packet = reader.length_prefixed("key packet")?;
         let size = packet.u8("SPI size of a key packet")?;
         let spi = packet.take("SPI of a key packet", usize::from(size))?;
         let attributes = Attributes::parse(&mut packet)?;
@@ -105,7 +104,7 @@ impl KeyDownload {
             let number = u32::from(other.number);
             return Err(other.invalid("attribute of a key packet", "1 or 2", number));
         }
-        let duplicate = |field| ParseError::Duplicate { field, offset };
+        let duplicate = |name| Field::at(name, field.offset).duplicate();
         match (packet_type, spi) {
             (TEK, [a, b, c, d]) => {
                 let integrity = attributes.find(INTEGRITY_KEY);
@@ -131,12 +130,8 @@ impl KeyDownload {
             }
             (SID, []) => self.sender_ids = Some(SenderIds::parse(&attributes)?),
             _ => {
-                return Err(ParseError::Value {
-                    field: "type of a key packet",
-                    offset,
-                    expected: "1, TEK, 2, KEK, or 4, Sender-IDs, with an SPI of 4, 16 or 0 octets",
-                    found: u64::from(packet_type),
-                });
+                let expected = "1, TEK, 2, KEK, or 4, Sender-IDs, with an SPI of 4, 16 or 0 octets";
+                return Err(field.invalid(expected, packet_type));
             }
         }
         Ok(())
@@ -154,23 +149,23 @@ impl KeyDownload {
         writer.u16(0);
         if let Some(kek) = &self.kek {
             packet(writer, KEK, &kek.spi.0, |writer| {
-                writer.variable(KEY, kek.iv_and_key.as_bytes())?;
+                writer.long_attribute(KEY, kek.iv_and_key.as_bytes())?;
                 let mut signature_key = kek.signature_key.iter();
-                signature_key.try_for_each(|key| writer.variable(SIGNATURE_KEY, key))
+                signature_key.try_for_each(|key| writer.long_attribute(SIGNATURE_KEY, key))
             })?;
         }
         for tek in &self.teks {
             packet(writer, TEK, &tek.spi.0.to_be_bytes(), |writer| {
-                writer.variable(KEY, tek.encryption.as_bytes())?;
+                writer.long_attribute(KEY, tek.encryption.as_bytes())?;
                 let mut integrity = tek.integrity.iter();
-                integrity.try_for_each(|key| writer.variable(INTEGRITY_KEY, key.as_bytes()))
+                integrity.try_for_each(|key| writer.long_attribute(INTEGRITY_KEY, key.as_bytes()))
             })?;
         }
         if let Some(SenderIds { bits, values }) = &self.sender_ids {
             packet(writer, SID, &[], |writer| {
-                writer.basic(SENDER_ID_BITS, u16::from(*bits));
+                writer.short_attribute(SENDER_ID_BITS, u16::from(*bits));
                 let mut values = values.iter();
-                values.try_for_each(|value| writer.variable(SENDER_ID, &value.to_be_bytes()))
+                values.try_for_each(|value| writer.long_attribute(SENDER_ID, &value.to_be_bytes()))
             })?;
         }
         Ok(())
@@ -183,9 +178,7 @@ fn packet(
     spi: &[u8],
     content: impl FnOnce(&mut Writer) -> Result<(), WriteError>,
 ) -> Result<(), WriteError> {
-    writer.u8(packet_type);
-    writer.u8(0);
-    writer.length_prefixed("key packet", 2, |writer| {
+    writer.structure("key packet", [packet_type, 0], |writer| {
         writer.u8(length_u8("SPI of a key packet", spi.len())?);
         writer.bytes(spi);
         content(writer)

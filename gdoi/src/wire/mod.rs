@@ -17,11 +17,11 @@ mod proposal;
 mod registry;
 mod tek_policy;
 mod traffic;
-mod writer;
 
 pub use delete::Delete;
 pub use endpoint::Endpoint;
 pub use error::WireError;
+pub use gikev2::wire::writer::Writer;
 pub use group_policy::{GroupAssociatedPolicy, GroupPolicy};
 pub use header::{Cookies, ENCRYPTED, HEADER_LENGTH, Header, VERSION, VERSION_OFFSET, is_message};
 pub use kek_policy::KekPolicy;
@@ -32,4 +32,3 @@ pub use proposal::{DOI_GROUP, PROTOCOL_ISAKMP, Phase1Offer, Phase1Proposal};
 pub use registry::{ExchangeType, NotifyType, PayloadType};
 pub use tek_policy::{AddressPreservation, Direction, Encapsulation, EspTransform, TekPolicy};
 pub use traffic::Traffic;
-pub use writer::Writer;

@@ -1,12 +1,11 @@
 //! Notification payloads (RFC 2408 §3.14).
 
 use gikev2::wire::WriteError;
-use gikev2::wire::writer::length_u8;
+use gikev2::wire::writer::{Writer, length_u8};
 
 use super::error::WireError;
 use super::payload::Payload;
 use super::registry::NotifyType;
-use super::writer::Writer;
 
 /// A notification.
 #[derive(Debug, Clone, PartialEq, Eq)]

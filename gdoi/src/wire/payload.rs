@@ -1,11 +1,11 @@
 //! Payloads behind one another (RFC 2408 §3.2): each names the type of the next one.
 
 use gikev2::wire::reader::Reader;
-use gikev2::wire::{Identification, ParseError, WriteError};
+use gikev2::wire::writer::Writer;
+use gikev2::wire::{Field, Identification, ParseError, WriteError};
 
 use super::error::WireError;
 use super::registry::PayloadType;
-use super::writer::Writer;
 
 /// Octets of a generic payload header.
 const GENERIC_HEADER: usize = 4;
@@ -68,7 +68,7 @@ impl<'a> Payloads<'a> {
             let before = octets.get(start - offset..).unwrap_or_default();
             let next = PayloadType(reader.u8("next payload")?);
             reader.u8("reserved octet of a payload")?;
-            let body = reader.length_prefixed("payload", 2)?;
+            let body = reader.length_prefixed("payload")?;
             let length = GENERIC_HEADER.saturating_add(body.remaining());
             payloads.push(Payload {
                 payload_type,
@@ -87,16 +87,25 @@ impl<'a> Payloads<'a> {
         })
     }
 
+    /// Reads the payloads that fill the rest of another one, from the first, of type `first`.
+    pub(super) fn inside(first: PayloadType, mut reader: Reader<'a>) -> Result<Self, ParseError> {
+        let offset = reader.offset();
+        Self::parse(first, reader.take_rest(), offset, End::Exact)
+    }
+
     /// All payloads in order.
     pub fn iter(&self) -> impl Iterator<Item = &Payload<'a>> {
         self.payloads.iter()
     }
 
+    /// All payloads of a type, in order.
+    pub fn of_type(&self, wanted: PayloadType) -> impl Iterator<Item = &Payload<'a>> {
+        self.iter().filter(move |it| it.payload_type == wanted)
+    }
+
     /// The bodies of all payloads of a type, in order.
     pub fn bodies(&self, payload_type: PayloadType) -> impl Iterator<Item = &'a [u8]> {
-        let all = self.payloads.iter();
-        all.filter(move |payload| payload.payload_type == payload_type)
-            .map(Payload::body)
+        self.of_type(payload_type).map(Payload::body)
     }
 
     /// Their octets, without padding.
@@ -109,16 +118,11 @@ impl<'a> Payloads<'a> {
     /// # Errors
     /// [`ParseError::Duplicate`] when there are more.
     pub fn at_most_one(&self, payload_type: PayloadType) -> Result<Option<Payload<'a>>, WireError> {
-        let mut found = self
-            .payloads
-            .iter()
-            .filter(|payload| payload.payload_type == payload_type);
+        let name = payload_type.name().unwrap_or("payload");
+        let mut found = self.of_type(payload_type);
         let first = found.next().copied();
         match found.next() {
-            Some(second) => Err(WireError::Format(ParseError::Duplicate {
-                field: payload_type.name().unwrap_or("payload"),
-                offset: second.offset,
-            })),
+            Some(second) => Err(Field::at(name, second.offset).duplicate().into()),
             None => Ok(first),
         }
     }
@@ -128,13 +132,14 @@ impl<'a> Payloads<'a> {
     /// # Errors
     /// [`ParseError::Duplicate`], [`ParseError::Missing`].
     pub fn one(&self, payload_type: PayloadType) -> Result<Payload<'a>, WireError> {
-        self.at_most_one(payload_type)?.ok_or_else(|| {
-            let start = self.payloads.first().map_or(0, |first| first.offset);
-            WireError::Format(ParseError::Missing {
-                field: payload_type.name().unwrap_or("payload"),
-                offset: start,
-            })
-        })
+        let name = payload_type.name().unwrap_or("payload");
+        let found = self.at_most_one(payload_type)?;
+        found.ok_or_else(|| self.missing(name))
+    }
+
+    fn missing(&self, name: &'static str) -> WireError {
+        let start = self.payloads.first().map_or(0, |first| first.offset);
+        Field::at(name, start).missing().into()
     }
 
     /// The number in the SEQ payload (RFC 6407 §5.7).
@@ -169,10 +174,7 @@ impl<'a> Payloads<'a> {
                 hash.body(),
                 self.octets.get(hash.octets.len()..).unwrap_or_default(),
             )),
-            first => Err(WireError::Format(ParseError::Missing {
-                field: "HASH as the first payload",
-                offset: first.map_or(0, |first| first.offset),
-            })),
+            _ => Err(self.missing("HASH as the first payload")),
         }
     }
 
@@ -181,19 +183,11 @@ impl<'a> Payloads<'a> {
     /// # Errors
     /// [`ParseError::Value`] with the type of the first other one.
     pub fn only(&self, allowed: &[PayloadType], expected: &'static str) -> Result<(), WireError> {
-        let other = self
-            .payloads
-            .iter()
-            .find(|payload| !allowed.contains(&payload.payload_type));
-        match other {
-            None => Ok(()),
-            Some(other) => Err(WireError::Format(ParseError::Value {
-                field: "payload type",
-                offset: other.offset,
-                expected,
-                found: u64::from(other.payload_type.0),
-            })),
-        }
+        let Some(other) = self.iter().find(|it| !allowed.contains(&it.payload_type)) else {
+            return Ok(());
+        };
+        let field = Field::at("payload type", other.offset);
+        Err(field.invalid(expected, other.payload_type.0).into())
     }
 }
 
@@ -232,8 +226,7 @@ impl Chain {
     ) -> Result<(), WriteError> {
         self.link(payload_type);
         self.last = self.writer.octets().len();
-        self.writer.u16(0);
-        self.writer.length_prefixed("payload", 2, content)
+        self.writer.structure("payload", [0, 0], content)
     }
 
     /// Appends a payload whose body is ready.
@@ -263,7 +256,8 @@ impl Chain {
 
     /// Puts octets in place of the last ones: a signature, which can be made only when everything else is there.
     pub(crate) fn replace_end(&mut self, octets: &[u8]) {
-        self.writer.replace_end(octets);
+        let start = self.octets().len().saturating_sub(octets.len());
+        self.writer.overwrite(start, octets);
     }
 
     /// Tells the last payload what follows it.
@@ -271,7 +265,7 @@ impl Chain {
         if self.first == PayloadType::NONE {
             self.first = payload_type;
         } else {
-            self.writer.replace(self.last, payload_type.0);
+            self.writer.overwrite(self.last, &[payload_type.0]);
         }
     }
 

@@ -1,12 +1,11 @@
 //! The SA payload of phase 1 (RFC 2408 §3.4 to §3.6): proposals, each with transforms to choose from.
 
-use gikev2::wire::writer::length_u8;
-use gikev2::wire::{ParseError, WriteError};
+use gikev2::wire::WriteError;
+use gikev2::wire::writer::{Writer, length_u8};
 
 use super::error::WireError;
-use super::payload::{Chain, End, Payload, Payloads};
+use super::payload::{Chain, Payload, Payloads};
 use super::registry::PayloadType;
-use super::writer::Writer;
 
 /// DOI of GDOI (RFC 6407 §2.1).
 pub const DOI_GROUP: u32 = 2;
@@ -47,13 +46,7 @@ impl Phase1Offer {
         let mut reader = payload.reader();
         let doi = reader.u32("DOI")?;
         let situation = reader.u32("situation")?;
-        let offset = reader.offset();
-        let inner = Payloads::parse(
-            PayloadType::PROPOSAL,
-            reader.take_rest(),
-            offset,
-            End::Exact,
-        )?;
+        let inner = Payloads::inside(PayloadType::PROPOSAL, reader)?;
         inner.only(&[PayloadType::PROPOSAL], "2, a proposal")?;
         let proposals = inner
             .iter()
@@ -88,25 +81,15 @@ impl Phase1Proposal {
         let number = reader.u8("proposal number")?;
         let protocol = reader.u8("proposal protocol")?;
         let spi_size = usize::from(reader.u8("proposal SPI size")?);
-        let count_offset = reader.offset();
-        let count = usize::from(reader.u8("number of transforms")?);
+        let count_field = reader.field("number of transforms");
+        let count = usize::from(reader.u8(count_field.name)?);
         let spi = reader.take("proposal SPI", spi_size)?.to_vec();
-        let offset = reader.offset();
-        let inner = Payloads::parse(
-            PayloadType::TRANSFORM,
-            reader.take_rest(),
-            offset,
-            End::Exact,
-        )?;
+        let inner = Payloads::inside(PayloadType::TRANSFORM, reader)?;
         inner.only(&[PayloadType::TRANSFORM], "3, a transform")?;
         let transforms: Vec<_> = inner.iter().map(|it| it.body().to_vec()).collect();
         if transforms.len() != count {
-            return Err(WireError::Format(ParseError::Length {
-                field: "number of transforms",
-                offset: count_offset,
-                expected: "that of the transforms in the proposal",
-                found: count,
-            }));
+            let expected = "that of the transforms in the proposal";
+            return Err(count_field.wrong_length(expected, count).into());
         }
         Ok(Self {
             number,

@@ -1,12 +1,12 @@
 //! The SA TEK payload (RFC 6407 §5.5): which traffic is protected by ESP, and how.
 
+use gikev2::wire::writer::Writer;
 use gikev2::wire::{ParseError, Spi, WriteError};
 
 use super::attribute::{Attributes, Choice};
 use super::endpoint::Endpoint;
 use super::error::{WireError, expect};
 use super::payload::Payload;
-use super::writer::Writer;
 use crate::crypto::{AesKeyLength, HashAlgorithm};
 
 const ESP: u8 = 1;
@@ -152,16 +152,12 @@ impl TekPolicy {
         let protocol = reader.u8("protocol of the traffic")?;
         let source = Endpoint::parse(&mut reader, "source of the traffic")?;
         let destination = Endpoint::parse(&mut reader, "destination of the traffic")?;
-        let offset = reader.offset();
-        let transform = reader.u8("ESP transform")?;
-        let spi = Spi(reader.u32("SPI of the TEK")?);
+        let transform_field = reader.field("ESP transform");
+        let transform = reader.u8(transform_field.name)?;
+        let spi_field = reader.field("SPI of the TEK");
+        let spi = Spi(reader.u32(spi_field.name)?);
         if spi < Spi::LOWEST {
-            return Err(WireError::Format(ParseError::Value {
-                field: "SPI of the TEK",
-                offset: offset.saturating_add(1),
-                expected: "at least 256",
-                found: u64::from(spi.0),
-            }));
+            return Err(spi_field.invalid("at least 256", spi.0).into());
         }
         let attributes = Attributes::parse(&mut reader)?;
         attributes.only("SA TEK", |number| matches!(number, 1 | 2 | 4..=6 | 14 | 15))?;
@@ -170,12 +166,8 @@ impl TekPolicy {
             (AES_GCM_16, None) => EspTransform::AesGcm(key_length),
             (AES_CBC, Some(hash)) => EspTransform::AesCbc(key_length, hash),
             (other, _) => {
-                return Err(WireError::Format(ParseError::Value {
-                    field: "ESP transform",
-                    offset,
-                    expected: "20, AES-GCM with an ICV of 16 octets and no authentication algorithm, or 12, AES-CBC with one",
-                    found: u64::from(other),
-                }));
+                let expected = "20, AES-GCM with an ICV of 16 octets and no authentication algorithm, or 12, AES-CBC with one";
+                return Err(transform_field.invalid(expected, other).into());
             }
         };
         let (seconds, kilobytes) = lifetimes(&attributes)?;
@@ -208,11 +200,11 @@ impl TekPolicy {
         self.destination.write(writer);
         writer.u8(transform);
         writer.u32(self.spi.0);
-        writer.basic(LIFE_TYPE, SECONDS as u16);
-        writer.variable(LIFE_DURATION, &self.lifetime_seconds.to_be_bytes())?;
+        writer.short_attribute(LIFE_TYPE, SECONDS as u16);
+        writer.long_attribute(LIFE_DURATION, &self.lifetime_seconds.to_be_bytes())?;
         if let Some(kilobytes) = self.lifetime_kilobytes {
-            writer.basic(LIFE_TYPE, KILOBYTES as u16);
-            writer.variable(LIFE_DURATION, &kilobytes.to_be_bytes())?;
+            writer.short_attribute(LIFE_TYPE, KILOBYTES as u16);
+            writer.long_attribute(LIFE_DURATION, &kilobytes.to_be_bytes())?;
         }
         ENCAPSULATION.write(writer, self.encapsulation);
         if let Some(hash) = integrity {

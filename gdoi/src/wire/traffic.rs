@@ -4,7 +4,7 @@
 use gikev2::wire::AddressRange;
 
 use super::endpoint::Endpoint;
-use super::payload::{End, Payload, Payloads};
+use super::payload::{Payload, Payloads};
 use super::registry::PayloadType;
 use super::tek_policy::TekPolicy;
 
@@ -36,9 +36,7 @@ impl Traffic {
     /// What the SA payloads of an authentic message name. Where that cannot be read it may be anything: then it is all
     /// traffic of both IP versions.
     pub fn named_in(payloads: &Payloads<'_>) -> Vec<Self> {
-        let policies = payloads
-            .iter()
-            .filter(|payload| payload.payload_type == PayloadType::SECURITY_ASSOCIATION);
+        let policies = payloads.of_type(PayloadType::SECURITY_ASSOCIATION);
         let named: Option<Vec<Vec<Self>>> = policies.map(Self::of_policy).collect();
         named.map_or_else(Self::everything, |named| named.concat())
     }
@@ -60,10 +58,8 @@ impl Traffic {
         reader.take("DOI and situation", 8).ok()?;
         let first = u8::try_from(reader.u16("first inner payload").ok()?).ok()?;
         reader.u16("SA reserved").ok()?;
-        let inner = Payloads::parse(PayloadType(first), reader.take_rest(), 0, End::Exact).ok()?;
-        let teks = inner
-            .iter()
-            .filter(|payload| payload.payload_type == PayloadType::TEK_POLICY);
+        let inner = Payloads::inside(PayloadType(first), reader).ok()?;
+        let teks = inner.of_type(PayloadType::TEK_POLICY);
         teks.map(Self::of_tek).collect()
     }
 
@@ -84,7 +80,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::wire::Chain;
+    use crate::wire::{Chain, End};
 
     /// From 10.1.0.0 with this mask to 10.2.0.9, UDP port 53, by 3DES.
     fn tek(protocol_id: u8, mask: [u8; 4]) -> Vec<u8> {

@@ -17,7 +17,7 @@
 use super::error::{ParseError, WriteError};
 use super::reader::Reader;
 use super::ts::{AddressRange, PortRange};
-use super::writer::Writer;
+use super::writer::{Writer, at_most};
 
 /// Most entries accepted in one list.
 pub const MOST_ENTRIES: usize = 2048;
@@ -67,11 +67,7 @@ impl AccessList {
         let mut entries = Vec::new();
         while !reader.is_empty() {
             if entries.len() == MOST_ENTRIES {
-                return Err(ParseError::TooMany {
-                    field: "access list entries",
-                    offset: reader.offset(),
-                    limit: MOST_ENTRIES,
-                });
+                return Err(reader.field("access list entries").too_many(MOST_ENTRIES));
             }
             entries.push(AccessEntry::parse(reader)?);
         }
@@ -83,13 +79,7 @@ impl AccessList {
     /// # Errors
     /// [`WriteError`] when there are too many entries or one mixes address families.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        if self.entries.len() > MOST_ENTRIES {
-            return Err(WriteError::TooLong {
-                field: "access list entries",
-                limit: MOST_ENTRIES,
-                found: self.entries.len(),
-            });
-        }
+        at_most("access list entries", MOST_ENTRIES, self.entries.len())?;
         self.entries
             .iter()
             .try_for_each(|entry| entry.write(writer))
@@ -98,44 +88,21 @@ impl AccessList {
 
 impl AccessEntry {
     fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let offset = reader.offset();
-        let action = reader.u8("access list action")?;
-        let family_offset = reader.offset();
-        let family = reader.u8("access list family")?;
-        let ipv4 = match family {
+        let action_field = reader.field("access list action");
+        let action = reader.u8(action_field.name)?;
+        let family = reader.field("access list family");
+        let ipv4 = match reader.u8(family.name)? {
             4 => true,
             6 => false,
-            other => {
-                return Err(ParseError::Value {
-                    field: "access list family",
-                    offset: family_offset,
-                    expected: "4 or 6",
-                    found: u64::from(other),
-                });
-            }
+            other => return Err(family.invalid("4 or 6", other)),
         };
         let protocol = reader.u8("access list protocol")?;
-        let association_offset = reader.offset();
-        let association = reader.u16("access list association")?;
-        let action = match (action, association) {
+        let association = reader.field("access list association");
+        let action = match (action, reader.u16(association.name)?) {
             (0, 0) => AccessAction::Deny,
-            (0, other) => {
-                return Err(ParseError::Value {
-                    field: "access list association",
-                    offset: association_offset,
-                    expected: "0 with deny",
-                    found: u64::from(other),
-                });
-            }
+            (0, other) => return Err(association.invalid("0 with deny", other)),
             (1, association) => AccessAction::Permit { association },
-            (other, _) => {
-                return Err(ParseError::Value {
-                    field: "access list action",
-                    offset,
-                    expected: "0 or 1",
-                    found: u64::from(other),
-                });
-            }
+            (other, _) => return Err(action_field.invalid("0 or 1", other)),
         };
         Ok(Self {
             action,

@@ -6,7 +6,7 @@ use super::reader::Reader;
 use super::writer::Writer;
 
 /// Top bit of the type field: the attribute is short.
-const SHORT_FORM: u16 = 0x8000;
+pub const SHORT_FORM: u16 = 0x8000;
 
 /// One attribute. Which form a type has is part of its registration, so the form is kept and checked
 /// by whoever knows the type.
@@ -63,44 +63,26 @@ impl Attribute {
     /// [`WriteError`] when the value does not fit or the type needs the top bit.
     pub fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         if self.attribute_type() & SHORT_FORM != 0 {
-            return Err(WriteError::Invalid {
-                field: "attribute type",
-                expected: "below 32768",
-            });
+            return Err(WriteError::invalid("attribute type", "below 32768"));
         }
         match self {
             Self::Short {
                 attribute_type,
                 value,
             } => {
-                writer.u16(attribute_type | SHORT_FORM);
-                writer.u16(*value);
+                writer.short_attribute(*attribute_type, *value);
                 Ok(())
             }
             Self::Long {
                 attribute_type,
                 value,
-            } => write_long(writer, *attribute_type, value),
+            } => writer.long_attribute(*attribute_type, value),
         }
     }
-}
 
-/// Writes a long attribute without building an [`Attribute`].
-pub(crate) fn write_long(
-    writer: &mut Writer,
-    attribute_type: u16,
-    value: &[u8],
-) -> Result<(), WriteError> {
-    writer.u16(attribute_type);
-    writer.u16(super::writer::length_u16("attribute value", value.len())?);
-    writer.bytes(value);
-    Ok(())
-}
-
-/// Writes a short attribute without building an [`Attribute`].
-pub(crate) fn write_short(writer: &mut Writer, attribute_type: u16, value: u16) {
-    writer.u16(attribute_type | SHORT_FORM);
-    writer.u16(value);
+    pub(crate) fn write_all(all: &[Self], writer: &mut Writer) -> Result<(), WriteError> {
+        all.iter().try_for_each(|attribute| attribute.write(writer))
+    }
 }
 
 impl<'a> Reader<'a> {

@@ -36,7 +36,6 @@ impl Authentication {
         }
     }
 
-    /// Reads the content of the payload.
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let method = AuthenticationMethod(reader.u8("authentication method")?);
         reader.take("authentication reserved", 3)?;
@@ -57,7 +56,6 @@ impl Authentication {
         }
     }
 
-    /// Writes the content of the payload.
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         writer.u8(self.method().0);
         writer.bytes(&[0; 3]);
@@ -67,10 +65,8 @@ impl Authentication {
                 algorithm_identifier,
                 signature,
             } => {
-                writer.u8(length_u8(
-                    "algorithm identifier",
-                    algorithm_identifier.len(),
-                )?);
+                let length = length_u8("algorithm identifier", algorithm_identifier.len())?;
+                writer.u8(length);
                 writer.bytes(algorithm_identifier);
                 writer.bytes(signature);
             }

@@ -32,7 +32,6 @@ impl Certificate {
         }
     }
 
-    /// Reads the content of the payload.
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         Ok(Self {
             encoding: CertificateEncoding(reader.u8("certificate encoding")?),
@@ -40,7 +39,6 @@ impl Certificate {
         })
     }
 
-    /// Writes the content of the payload.
     pub(crate) fn write(&self, writer: &mut Writer) {
         writer.u8(self.encoding.0);
         writer.bytes(&self.data);
@@ -48,7 +46,6 @@ impl Certificate {
 }
 
 impl CertificateRequest {
-    /// Reads the content of the payload.
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         Ok(Self {
             encoding: CertificateEncoding(reader.u8("certificate request encoding")?),
@@ -56,7 +53,6 @@ impl CertificateRequest {
         })
     }
 
-    /// Writes the content of the payload.
     pub(crate) fn write(&self, writer: &mut Writer) {
         writer.u8(self.encoding.0);
         writer.bytes(&self.authorities);

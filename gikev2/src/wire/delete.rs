@@ -41,47 +41,28 @@ impl Delete {
         Self::Rekey(vec![RekeySpi::ZERO])
     }
 
-    /// Reads the content of the payload.
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let offset = reader.offset();
-        let protocol = ProtocolId(reader.u8("delete protocol")?);
-        let spi_size = reader.u8("delete SPI size")?;
-        let count = usize::from(reader.u16("number of SPIs")?);
+        let protocol_field = reader.field("delete protocol");
+        let protocol = ProtocolId(reader.u8(protocol_field.name)?);
+        let size_field = reader.field("delete SPI size");
+        let spi_size = reader.u8(size_field.name)?;
+        let count_field = reader.field("number of SPIs");
+        let count = usize::from(reader.u16(count_field.name)?);
         let (size, at_least_one) = match protocol {
             ProtocolId::NONE | ProtocolId::IKE => (0, false),
             ProtocolId::ESP | ProtocolId::AH => (4, true),
             ProtocolId::GIKE_UPDATE => (16, true),
-            other => {
-                return Err(ParseError::Value {
-                    field: "delete protocol",
-                    offset,
-                    expected: "0, 1, 2, 3 or 6",
-                    found: u64::from(other.0),
-                });
-            }
+            other => return Err(protocol_field.invalid("0, 1, 2, 3 or 6", other.0)),
         };
         if spi_size != size {
-            return Err(ParseError::Value {
-                field: "delete SPI size",
-                offset: offset.saturating_add(1),
-                expected: "the SPI size of its protocol",
-                found: u64::from(spi_size),
-            });
+            return Err(size_field.invalid("the SPI size of its protocol", spi_size));
         }
         if (count > 0) != at_least_one {
-            return Err(ParseError::Length {
-                field: "number of SPIs",
-                offset: offset.saturating_add(2),
-                expected: "none for an IKE SA, at least one otherwise",
-                found: count,
-            });
+            let expected = "none for an IKE SA, at least one otherwise";
+            return Err(count_field.wrong_length(expected, count));
         }
         if count > MOST_SPIS {
-            return Err(ParseError::TooMany {
-                field: "deleted SPIs",
-                offset: offset.saturating_add(4),
-                limit: MOST_SPIS,
-            });
+            return Err(reader.field("deleted SPIs").too_many(MOST_SPIS));
         }
         match protocol {
             ProtocolId::IKE => Ok(Self::IkeSa),
@@ -97,7 +78,6 @@ impl Delete {
         }
     }
 
-    /// Writes the content of the payload.
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let (protocol, size, count) = match self {
             Self::IkeSa => (ProtocolId::IKE, 0, 0),
@@ -106,10 +86,7 @@ impl Delete {
             Self::Rekey(spis) => (ProtocolId::GIKE_UPDATE, 16, spis.len()),
         };
         if size != 0 && count == 0 {
-            return Err(WriteError::Invalid {
-                field: "deleted SPIs",
-                expected: "at least one",
-            });
+            return Err(WriteError::invalid("deleted SPIs", "at least one"));
         }
         writer.u8(protocol.0);
         writer.u8(size);

@@ -1,6 +1,6 @@
 //! The Encrypted and Authenticated payload SK with an AEAD cipher (RFC 7296 §3.14, RFC 5282).
 
-use super::error::ParseError;
+use super::error::{Field, ParseError};
 use super::payload::PAYLOAD_HEADER_LENGTH;
 use super::registry::PayloadType;
 
@@ -31,10 +31,6 @@ pub(crate) fn check_body(body: &[u8], offset: usize) -> Result<(), ParseError> {
     if body.len() > IV_LENGTH + INTEGRITY_CHECK_LENGTH {
         return Ok(());
     }
-    Err(ParseError::Length {
-        field: "encrypted payload",
-        offset,
-        expected: "at least IV, Pad Length and ICV",
-        found: body.len(),
-    })
+    let field = Field::at("encrypted payload", offset);
+    Err(field.wrong_length("at least IV, Pad Length and ICV", body.len()))
 }

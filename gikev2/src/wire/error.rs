@@ -80,6 +80,72 @@ pub enum ParseError {
     },
 }
 
+/// A field and where it starts: what a [`ParseError`] is about.
+#[derive(Debug, Clone, Copy)]
+pub struct Field {
+    /// What is being read.
+    pub name: &'static str,
+    /// Where it starts.
+    pub offset: usize,
+}
+
+impl Field {
+    /// The field `name` that starts at `offset`.
+    pub fn at(name: &'static str, offset: usize) -> Self {
+        Self { name, offset }
+    }
+
+    /// [`ParseError::Value`].
+    pub fn invalid(self, expected: &'static str, found: impl Into<u64>) -> ParseError {
+        ParseError::Value {
+            field: self.name,
+            offset: self.offset,
+            expected,
+            found: found.into(),
+        }
+    }
+
+    /// [`ParseError::Length`].
+    pub fn wrong_length(self, expected: &'static str, found: usize) -> ParseError {
+        ParseError::Length {
+            field: self.name,
+            offset: self.offset,
+            expected,
+            found,
+        }
+    }
+
+    /// [`ParseError::TooMany`].
+    pub fn too_many(self, limit: usize) -> ParseError {
+        ParseError::TooMany {
+            field: self.name,
+            offset: self.offset,
+            limit,
+        }
+    }
+
+    /// [`ParseError::Duplicate`].
+    pub fn duplicate(self) -> ParseError {
+        let (field, offset) = (self.name, self.offset);
+        ParseError::Duplicate { field, offset }
+    }
+
+    /// [`ParseError::Missing`].
+    pub fn missing(self) -> ParseError {
+        let (field, offset) = (self.name, self.offset);
+        ParseError::Missing { field, offset }
+    }
+
+    /// Stores the value of a field that may appear once.
+    pub(crate) fn set_once<T>(self, slot: &mut Option<T>, value: T) -> Result<(), ParseError> {
+        if slot.is_some() {
+            return Err(self.duplicate());
+        }
+        *slot = Some(value);
+        Ok(())
+    }
+}
+
 /// Why a value could not be written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
@@ -101,4 +167,11 @@ pub enum WriteError {
         /// The rule.
         expected: &'static str,
     },
+}
+
+impl WriteError {
+    /// [`Self::Invalid`].
+    pub fn invalid(field: &'static str, expected: &'static str) -> Self {
+        Self::Invalid { field, expected }
+    }
 }

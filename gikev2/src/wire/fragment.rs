@@ -39,16 +39,11 @@ pub struct EncryptedFragment<'a> {
 
 /// Reads Fragment Number and Total Fragments.
 pub(crate) fn parse_numbers(reader: &mut Reader<'_>) -> Result<FragmentNumber, ParseError> {
-    let offset = reader.offset();
-    let number = reader.u16("fragment number")?;
+    let field = reader.field("fragment number");
+    let number = reader.u16(field.name)?;
     let total = reader.u16("total fragments")?;
     if number == 0 || number > total {
-        return Err(ParseError::Value {
-            field: "fragment number",
-            offset,
-            expected: "1 to total fragments",
-            found: u64::from(number),
-        });
+        return Err(field.invalid("1 to total fragments", number));
     }
     Ok(FragmentNumber { number, total })
 }

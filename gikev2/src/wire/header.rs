@@ -1,10 +1,10 @@
 //! The IKE header, 28 octets (RFC 7296 §3.1, RFC 9838 §4.1).
 
-use super::error::{ParseError, WriteError};
+use super::error::{Field, ParseError, WriteError};
 use super::reader::Reader;
 use super::registry::{ExchangeType, PayloadType};
 use super::spi::IkeSpi;
-use super::writer::Writer;
+use super::writer::at_most;
 
 /// Octets of the header.
 pub const HEADER_LENGTH: usize = 28;
@@ -23,8 +23,6 @@ pub struct Flags(pub u8);
 impl Flags {
     /// The sender is the original initiator of the IKE SA.
     pub const INITIATOR: Self = Self(0x08);
-    /// The sender supports a higher major version.
-    pub const VERSION: Self = Self(0x10);
     /// The message is a response.
     pub const RESPONSE: Self = Self(0x20);
 
@@ -77,25 +75,12 @@ impl Header {
         let next_payload = PayloadType(reader.u8("next payload")?);
         let version = reader.u8("version")?;
         if version >> 4 != VERSION >> 4 {
-            return Err(ParseError::Value {
-                field: "version",
-                offset: 17,
-                expected: "major version 2",
-                found: u64::from(version),
-            });
+            return Err(Field::at("version", 17).invalid("major version 2", version));
         }
         let exchange = ExchangeType(reader.u8("exchange type")?);
         let flags = Flags(reader.u8("flags")?);
         let message_id = reader.u32("message ID")?;
-        let length = reader.u32("length")?;
-        if usize::try_from(length).ok() != Some(datagram.len()) {
-            return Err(ParseError::Length {
-                field: "length of the message",
-                offset: 24,
-                expected: "the length of the datagram",
-                found: usize::try_from(length).unwrap_or(usize::MAX),
-            });
-        }
+        check_length(&mut reader, datagram)?;
         Ok(Self {
             initiator_spi,
             responder_spi,
@@ -111,22 +96,28 @@ impl Header {
     /// # Errors
     /// [`WriteError::TooLong`] when the length does not fit 32 bits.
     pub fn to_bytes(&self, length: usize) -> Result<[u8; HEADER_LENGTH], WriteError> {
-        let length = u32::try_from(length).map_err(|_| WriteError::TooLong {
-            field: "length of the message",
-            limit: u32::MAX as usize,
-            found: length,
-        })?;
-        let mut writer = Writer::new();
-        writer.bytes(&self.initiator_spi.0);
-        writer.bytes(&self.responder_spi.0);
-        writer.u8(self.next_payload.0);
-        writer.u8(VERSION);
-        writer.u8(self.exchange.0);
-        writer.u8(self.flags.0);
-        writer.u32(self.message_id);
-        writer.u32(length);
+        at_most("length of the message", u32::MAX as usize, length)?;
         let mut octets = [0; HEADER_LENGTH];
-        octets.copy_from_slice(&writer.finish());
+        octets[..8].copy_from_slice(&self.initiator_spi.0);
+        octets[8..16].copy_from_slice(&self.responder_spi.0);
+        let kind = [self.next_payload.0, VERSION, self.exchange.0, self.flags.0];
+        octets[16..20].copy_from_slice(&kind);
+        octets[20..24].copy_from_slice(&self.message_id.to_be_bytes());
+        octets[24..].copy_from_slice(&(length as u32).to_be_bytes());
         Ok(octets)
     }
+}
+
+/// Reads the Length field of a header, which is the same in IKEv1.
+///
+/// # Errors
+/// [`ParseError::Length`] when it is not the length of `datagram`, [`ParseError::Truncated`].
+#[inline]
+pub fn check_length(reader: &mut Reader<'_>, datagram: &[u8]) -> Result<(), ParseError> {
+    let field = reader.field("length of the message");
+    let length = usize::try_from(reader.u32("length")?).unwrap_or(usize::MAX);
+    if length != datagram.len() {
+        return Err(field.wrong_length("the length of the datagram", length));
+    }
+    Ok(())
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::error::{ParseError, WriteError};
 use super::reader::Reader;
 use super::registry::IdType;
-use super::writer::Writer;
+use super::writer::{Writer, at_most};
 
 /// Most octets of identification data accepted; a distinguished name is the longest kind in use.
 pub const LONGEST_IDENTIFICATION: usize = 1024;
@@ -78,11 +78,7 @@ impl Identification {
 
     /// The same as a peer sent it that has other reserved octets.
     pub(crate) fn body_with(&self, reserved: [u8; 3]) -> Vec<u8> {
-        let mut writer = Writer::new();
-        writer.u8(self.id_type.0);
-        writer.bytes(&reserved);
-        writer.bytes(&self.data);
-        writer.finish()
+        [&[self.id_type.0][..], &reserved, &self.data].concat()
     }
 
     /// Reads the content of an identification payload.
@@ -92,15 +88,10 @@ impl Identification {
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let id_type = IdType(reader.u8("identification type")?);
         reader.take("identification reserved", 3)?;
-        let offset = reader.offset();
+        let field = reader.field("identification");
         let data = reader.take_rest();
         if data.len() > LONGEST_IDENTIFICATION {
-            return Err(ParseError::Length {
-                field: "identification",
-                offset,
-                expected: "at most 1024",
-                found: data.len(),
-            });
+            return Err(field.wrong_length("at most 1024", data.len()));
         }
         let length_fits = match id_type {
             IdType::IPV4_ADDRESS => data.len() == 4,
@@ -109,28 +100,13 @@ impl Identification {
             _ => true,
         };
         if !length_fits {
-            return Err(ParseError::Length {
-                field: "identification",
-                offset,
-                expected: "the length of its type",
-                found: data.len(),
-            });
+            return Err(field.wrong_length("the length of its type", data.len()));
         }
-        Ok(Self {
-            id_type,
-            data: data.to_vec(),
-        })
+        Ok(Self::new(id_type, data))
     }
 
-    /// Writes the content of an identification payload.
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
-        if self.data.len() > LONGEST_IDENTIFICATION {
-            return Err(WriteError::TooLong {
-                field: "identification",
-                limit: LONGEST_IDENTIFICATION,
-                found: self.data.len(),
-            });
-        }
+        at_most("identification", LONGEST_IDENTIFICATION, self.data.len())?;
         writer.bytes(&self.body());
         Ok(())
     }
@@ -158,11 +134,7 @@ impl fmt::Display for Identification {
             IdType::FQDN | IdType::RFC822_ADDRESS | IdType::KEY_ID
                 if !self.data.is_empty() && self.data.iter().all(u8::is_ascii_graphic) =>
             {
-                write!(formatter, "{name}:")?;
-                return self
-                    .data
-                    .iter()
-                    .try_for_each(|octet| write!(formatter, "{}", char::from(*octet)));
+                return write!(formatter, "{name}:{}", String::from_utf8_lossy(&self.data));
             }
             _ => {}
         }

@@ -1,8 +1,8 @@
 //! Key Download payload (RFC 9838 §4.5).
 
-use super::attribute::{Attribute, write_long};
-use super::error::{ParseError, WriteError};
-use super::gsa::attributes::{AttributeReader, RawAttribute, set_once};
+use super::attribute::Attribute;
+use super::error::{Field, ParseError, WriteError};
+use super::gsa::attributes::{AttributeReader, RawAttribute};
 use super::gsa::check_spi_size;
 use super::reader::Reader;
 use super::registry::{GroupKeyBagAttributeType, MemberKeyBagAttributeType, ProtocolId};
@@ -88,15 +88,11 @@ impl WrappedKey {
     fn parse(mut reader: Reader<'_>) -> Result<Self, ParseError> {
         let key_id = reader.u32("Key ID")?;
         let kwk_id = reader.u32("KWK ID")?;
-        let offset = reader.offset();
+        let field = reader.field("encrypted key");
         let encrypted = reader.take_rest();
         if !WRAPPED_LENGTHS.contains(&encrypted.len()) || !encrypted.len().is_multiple_of(8) {
-            return Err(ParseError::Length {
-                field: "encrypted key",
-                offset,
-                expected: "a multiple of 8 from 16 to 264",
-                found: encrypted.len(),
-            });
+            let expected = "a multiple of 8 from 16 to 264";
+            return Err(field.wrong_length(expected, encrypted.len()));
         }
         Ok(Self {
             key_id,
@@ -106,11 +102,9 @@ impl WrappedKey {
     }
 
     fn write(&self, writer: &mut Writer, attribute_type: u16) -> Result<(), WriteError> {
-        let mut value = Writer::new();
-        value.u32(self.key_id);
-        value.u32(self.kwk_id);
-        value.bytes(&self.encrypted);
-        write_long(writer, attribute_type, &value.finish())
+        let (key_id, kwk_id) = (self.key_id.to_be_bytes(), self.kwk_id.to_be_bytes());
+        let value = [&key_id[..], &kwk_id, &self.encrypted].concat();
+        writer.long_attribute(attribute_type, &value)
     }
 }
 
@@ -139,27 +133,25 @@ impl KeyDownload {
         })
     }
 
+    /// The WRAP_KEYs of the Member Key Bag, if there is one.
+    pub(crate) fn wrap_keys(&self) -> &[WrappedKey] {
+        self.member().map_or(&[], |bag| &bag.wrap_keys)
+    }
+
     /// Reads the content of the payload: structure only; whoever uses it checks the rules.
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let mut download = Self::default();
         while !reader.is_empty() {
             let offset = reader.offset();
             if download.bags.len() == MOST_BAGS {
-                return Err(ParseError::TooMany {
-                    field: "key bags",
-                    offset,
-                    limit: MOST_BAGS,
-                });
+                return Err(Field::at("key bags", offset).too_many(MOST_BAGS));
             }
             let protocol = ProtocolId(reader.u8("key bag protocol")?);
             let spi_size = reader.u8("key bag SPI size")?;
-            let mut body = reader.length_prefixed("key bag", 2)?;
+            let mut body = reader.length_prefixed("key bag")?;
             let bag = if protocol == ProtocolId::NONE {
                 if download.member().is_some() {
-                    return Err(ParseError::Duplicate {
-                        field: "Member Key Bag",
-                        offset,
-                    });
+                    return Err(Field::at("Member Key Bag", offset).duplicate());
                 }
                 KeyBag::Member(MemberKeyBag::parse(&mut body)?)
             } else {
@@ -167,41 +159,32 @@ impl KeyDownload {
                 parse_group_bag(protocol, &mut body, offset)?
             };
             if matches!(bag, KeyBag::Rekey(_)) && download.rekey().is_some() {
-                return Err(ParseError::Duplicate {
-                    field: "Group Key Bag of the Rekey SA",
-                    offset,
-                });
+                return Err(Field::at("Group Key Bag of the Rekey SA", offset).duplicate());
             }
             download.bags.push(bag);
         }
         Ok(download)
     }
 
-    /// Writes the content of the payload.
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         for bag in &self.bags {
             match bag {
                 KeyBag::Rekey(bag) => {
-                    writer.u8(ProtocolId::GIKE_UPDATE.0);
-                    writer.u8(16);
-                    writer.length_prefixed("Group Key Bag", 2, |writer| {
+                    let head = [ProtocolId::GIKE_UPDATE.0, 16];
+                    writer.structure("Group Key Bag", head, |writer| {
                         writer.bytes(&bag.spi.0);
                         write_group_bag(writer, &bag.sa_keys, &bag.unknown)
                     })?;
                 }
                 KeyBag::Data(bag) => {
-                    writer.u8(bag.protocol.0);
-                    writer.u8(4);
-                    writer.length_prefixed("Group Key Bag", 2, |writer| {
+                    writer.structure("Group Key Bag", [bag.protocol.0, 4], |writer| {
                         writer.u32(bag.spi.0);
                         let keys = std::slice::from_ref(&bag.sa_key);
                         write_group_bag(writer, keys, &bag.unknown)
                     })?;
                 }
                 KeyBag::Member(bag) => {
-                    writer.u8(0);
-                    writer.u8(0);
-                    writer.length_prefixed("Member Key Bag", 2, |writer| bag.write(writer))?;
+                    writer.structure("Member Key Bag", [0, 0], |writer| bag.write(writer))?;
                 }
             }
         }
@@ -215,10 +198,7 @@ fn parse_group_bag(
     reader: &mut Reader<'_>,
     offset: usize,
 ) -> Result<KeyBag, ParseError> {
-    let missing = ParseError::Missing {
-        field: "SA_KEY",
-        offset,
-    };
+    let missing = Field::at("SA_KEY", offset).missing();
     if protocol == ProtocolId::GIKE_UPDATE {
         let spi = RekeySpi(reader.array("key bag SPI")?);
         let (sa_keys, unknown) = parse_sa_keys(reader)?;
@@ -235,10 +215,7 @@ fn parse_group_bag(
     let (mut sa_keys, unknown) = parse_sa_keys(reader)?;
     let sa_key = sa_keys.pop().ok_or(missing)?;
     if !sa_keys.is_empty() {
-        return Err(ParseError::Duplicate {
-            field: "SA_KEY of a data SA",
-            offset,
-        });
+        return Err(Field::at("SA_KEY of a data SA", offset).duplicate());
     }
     Ok(KeyBag::Data(DataKeyBag {
         protocol,
@@ -252,18 +229,14 @@ fn parse_group_bag(
 fn parse_sa_keys(reader: &mut Reader<'_>) -> Result<(Vec<WrappedKey>, Vec<Attribute>), ParseError> {
     let mut sa_keys = Vec::new();
     let mut unknown = Vec::new();
-    let mut attributes = AttributeReader::with_limit(reader, MOST_KEYS);
+    let mut attributes = AttributeReader::new(reader, MOST_KEYS);
     while let Some(attribute) = attributes.next()? {
         match GroupKeyBagAttributeType(attribute.attribute_type) {
             GroupKeyBagAttributeType::SA_KEY => {
                 let key = WrappedKey::parse(attribute.long("SA_KEY")?)?;
                 if key.key_id != 0 {
-                    return Err(ParseError::Value {
-                        field: "Key ID of an SA_KEY",
-                        offset: attribute.offset,
-                        expected: "0",
-                        found: u64::from(key.key_id),
-                    });
+                    let field = attribute.field("Key ID of an SA_KEY");
+                    return Err(field.invalid("0", key.key_id));
                 }
                 sa_keys.push(key);
             }
@@ -280,49 +253,37 @@ fn write_group_bag(
     unknown: &[Attribute],
 ) -> Result<(), WriteError> {
     if sa_keys.is_empty() {
-        return Err(WriteError::Invalid {
-            field: "SA_KEY",
-            expected: "at least one",
-        });
+        return Err(WriteError::invalid("SA_KEY", "at least one"));
     }
     for key in sa_keys {
         key.write(writer, GroupKeyBagAttributeType::SA_KEY.0)?;
     }
-    unknown
-        .iter()
-        .try_for_each(|attribute| attribute.write(writer))
+    Attribute::write_all(unknown, writer)
 }
 
 impl MemberKeyBag {
     fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let mut bag = Self::default();
-        let mut attributes = AttributeReader::with_limit(reader, MOST_KEYS);
+        let mut attributes = AttributeReader::new(reader, MOST_KEYS);
         while let Some(attribute) = attributes.next()? {
             match MemberKeyBagAttributeType(attribute.attribute_type) {
                 MemberKeyBagAttributeType::WRAP_KEY => {
                     let key = WrappedKey::parse(attribute.long("WRAP_KEY")?)?;
                     if key.key_id == 0 {
-                        return Err(ParseError::Value {
-                            field: "Key ID of a WRAP_KEY",
-                            offset: attribute.offset,
-                            expected: "not 0",
-                            found: 0,
-                        });
+                        let field = attribute.field("Key ID of a WRAP_KEY");
+                        return Err(field.invalid("not 0", key.key_id));
                     }
                     bag.wrap_keys.push(key);
                 }
                 MemberKeyBagAttributeType::AUTH_KEY => {
                     let mut value = attribute.long("AUTH_KEY")?;
                     if value.remaining() > LONGEST_AUTH_KEY {
-                        return Err(ParseError::Length {
-                            field: "AUTH_KEY",
-                            offset: value.offset(),
-                            expected: "at most 2048",
-                            found: value.remaining(),
-                        });
+                        let field = value.field("AUTH_KEY");
+                        return Err(field.wrong_length("at most 2048", value.remaining()));
                     }
                     let key = value.take_rest().to_vec();
-                    set_once(&mut bag.auth_key, key, "AUTH_KEY", attribute.offset)?;
+                    let field = attribute.field("AUTH_KEY");
+                    field.set_once(&mut bag.auth_key, key)?;
                 }
                 MemberKeyBagAttributeType::GM_SENDER_ID => {
                     bag.sender_ids.push(parse_sender_id(&attribute)?);
@@ -338,15 +299,13 @@ impl MemberKeyBag {
             key.write(writer, MemberKeyBagAttributeType::WRAP_KEY.0)?;
         }
         if let Some(key) = &self.auth_key {
-            write_long(writer, MemberKeyBagAttributeType::AUTH_KEY.0, key)?;
+            writer.long_attribute(MemberKeyBagAttributeType::AUTH_KEY.0, key)?;
         }
         for sender_id in &self.sender_ids {
             let value = sender_id.to_be_bytes();
-            write_long(writer, MemberKeyBagAttributeType::GM_SENDER_ID.0, &value)?;
+            writer.long_attribute(MemberKeyBagAttributeType::GM_SENDER_ID.0, &value)?;
         }
-        self.unknown
-            .iter()
-            .try_for_each(|attribute| attribute.write(writer))
+        Attribute::write_all(&self.unknown, writer)
     }
 }
 
@@ -354,12 +313,8 @@ impl MemberKeyBag {
 fn parse_sender_id(attribute: &RawAttribute<'_>) -> Result<u32, ParseError> {
     let mut value = attribute.long("GM_SENDER_ID")?;
     if !(1..=4).contains(&value.remaining()) {
-        return Err(ParseError::Length {
-            field: "GM_SENDER_ID",
-            offset: value.offset(),
-            expected: "1 to 4",
-            found: value.remaining(),
-        });
+        let field = value.field("GM_SENDER_ID");
+        return Err(field.wrong_length("1 to 4", value.remaining()));
     }
     Ok(value
         .take_rest()

@@ -15,24 +15,17 @@ pub struct KeyExchange {
 }
 
 impl KeyExchange {
-    /// Reads the content of the payload.
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let method = KeyExchangeMethod(reader.u16("key exchange method")?);
         reader.u16("key exchange reserved")?;
-        let offset = reader.offset();
+        let field = reader.field("key exchange data");
         let data = reader.take_rest().to_vec();
         if data.is_empty() {
-            return Err(ParseError::Length {
-                field: "key exchange data",
-                offset,
-                expected: "at least 1",
-                found: 0,
-            });
+            return Err(field.wrong_length("at least 1", 0));
         }
         Ok(Self { method, data })
     }
 
-    /// Writes the content of the payload.
     pub(crate) fn write(&self, writer: &mut Writer) {
         writer.u16(self.method.0);
         writer.u16(0);

@@ -4,11 +4,10 @@ use super::encrypted::{EncryptedPayload, check_body};
 use super::error::{ParseError, WriteError};
 use super::fragment::{EncryptedFragment, parse_numbers};
 use super::header::{HEADER_LENGTH, Header};
-use super::payload::{Payload, first_type, walk, write_payloads};
+use super::payload::{Chain, Payload, walk};
 use super::private::PrivateUse;
 use super::reader::Reader;
 use super::registry::PayloadType;
-use super::writer::Writer;
 
 /// A received message; what is encrypted is not opened yet.
 #[derive(Debug, Clone)]
@@ -42,19 +41,14 @@ impl<'a> Message<'a> {
         let mut clear = Vec::new();
         let mut protected = None;
         walk(header.next_payload, reader, |mut step| {
-            let fragment = match step.payload_type {
-                PayloadType::ENCRYPTED => false,
-                PayloadType::ENCRYPTED_FRAGMENT => true,
+            let position = match step.payload_type {
+                PayloadType::ENCRYPTED => None,
+                PayloadType::ENCRYPTED_FRAGMENT => Some(parse_numbers(&mut step.body)?),
                 _ => {
                     // No payload unencrypted has attributes of ours.
                     clear.extend(Payload::parse(step, PrivateUse::Ours)?);
                     return Ok(());
                 }
-            };
-            let position = if fragment {
-                Some(parse_numbers(&mut step.body)?)
-            } else {
-                None
             };
             let offset = step.body.offset();
             let body = step.body.take_rest();
@@ -91,16 +85,11 @@ impl<'a> Message<'a> {
 /// # Errors
 /// [`WriteError`] naming the field that does not fit.
 pub fn write_clear(header: &Header, payloads: &[Payload]) -> Result<Vec<u8>, WriteError> {
-    let mut writer = Writer::new();
-    write_payloads(&mut writer, payloads)?;
-    let chain = writer.finish();
+    let chain = Chain::write(payloads)?;
     let header = Header {
-        next_payload: first_type(payloads),
+        next_payload: chain.first,
         ..*header
     };
-    let mut message = header
-        .to_bytes(chain.len().saturating_add(HEADER_LENGTH))?
-        .to_vec();
-    message.extend_from_slice(&chain);
-    Ok(message)
+    let header = header.to_bytes(chain.octets.len().saturating_add(HEADER_LENGTH))?;
+    Ok([&header[..], &chain.octets].concat())
 }

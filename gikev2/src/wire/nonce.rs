@@ -12,28 +12,18 @@ pub const NONCE_LENGTH: usize = 32;
 pub struct Nonce(pub Vec<u8>);
 
 impl Nonce {
-    /// Reads the content of the payload.
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let offset = reader.offset();
+        let field = reader.field("nonce");
         let data = reader.take_rest();
         if !(16..=256).contains(&data.len()) {
-            return Err(ParseError::Length {
-                field: "nonce",
-                offset,
-                expected: "16 to 256",
-                found: data.len(),
-            });
+            return Err(field.wrong_length("16 to 256", data.len()));
         }
         Ok(Self(data.to_vec()))
     }
 
-    /// Writes the content of the payload.
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         if !(16..=256).contains(&self.0.len()) {
-            return Err(WriteError::Invalid {
-                field: "nonce",
-                expected: "16 to 256 octets",
-            });
+            return Err(WriteError::invalid("nonce", "16 to 256 octets"));
         }
         writer.bytes(&self.0);
         Ok(())

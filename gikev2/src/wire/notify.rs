@@ -40,6 +40,16 @@ impl Notify {
         Self::new(NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD, &[payload_type.0])
     }
 
+    /// The answer to a request that cannot be parsed.
+    pub(crate) fn malformed(error: ParseError) -> Self {
+        match error {
+            ParseError::UnsupportedCriticalPayload { payload_type } => {
+                Self::unsupported_critical_payload(payload_type)
+            }
+            _ => Self::empty(NotifyType::INVALID_SYNTAX),
+        }
+    }
+
     /// SIGNATURE_HASH_ALGORITHMS (RFC 7427 §4).
     pub fn signature_hash_algorithms(hashes: &[HashAlgorithmId]) -> Self {
         let data: Vec<u8> = hashes
@@ -52,17 +62,10 @@ impl Notify {
     /// The hash algorithms a SIGNATURE_HASH_ALGORITHMS notification lists; `None` for other types or an
     /// odd length.
     pub fn hash_algorithms(&self) -> Option<Vec<HashAlgorithmId>> {
-        if self.notify_type != NotifyType::SIGNATURE_HASH_ALGORITHMS
-            || !self.data.len().is_multiple_of(2)
-        {
-            return None;
-        }
-        let hashes = self.data.chunks_exact(2);
-        Some(
-            hashes
-                .map(|pair| HashAlgorithmId(u16::from_be_bytes([pair[0], pair[1]])))
-                .collect(),
-        )
+        let (hashes, rest) = self.data.as_chunks::<2>();
+        let hashes = hashes.iter().copied().map(u16::from_be_bytes);
+        (self.notify_type == NotifyType::SIGNATURE_HASH_ALGORITHMS && rest.is_empty())
+            .then(|| hashes.map(HashAlgorithmId).collect())
     }
 
     /// GROUP_SENDER asking for a number of Sender-IDs (RFC 9838 §4.7.4).
@@ -79,11 +82,8 @@ impl Notify {
     /// The data as SPIs of data SAs, if its length allows that.
     pub fn data_spis(&self) -> Option<Vec<Spi>> {
         let (spis, rest) = self.data.as_chunks::<4>();
-        rest.is_empty().then(|| {
-            spis.iter()
-                .map(|spi| Spi(u32::from_be_bytes(*spi)))
-                .collect()
-        })
+        let spis = spis.iter().copied().map(u32::from_be_bytes);
+        rest.is_empty().then(|| spis.map(Spi).collect())
     }
 
     /// The data as four octets in network order, if it has that length.
@@ -96,7 +96,6 @@ impl Notify {
         Some(u64::from_be_bytes(self.data.as_slice().try_into().ok()?))
     }
 
-    /// Reads the content of the payload.
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let protocol = ProtocolId(reader.u8("notify protocol")?);
         let spi_size = usize::from(reader.u8("notify SPI size")?);
@@ -110,7 +109,6 @@ impl Notify {
         })
     }
 
-    /// Writes the content of the payload.
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         writer.u8(self.protocol.0);
         writer.u8(length_u8("notify SPI", self.spi.len())?);

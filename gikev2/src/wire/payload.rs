@@ -17,11 +17,11 @@ use super::nonce::Nonce;
 use super::notify::Notify;
 use super::private::PrivateUse;
 use super::reader::Reader;
-use super::registry::PayloadType;
+use super::registry::{NotifyType, PayloadType};
 use super::sa::SecurityAssociation;
 use super::ts::{self, TrafficSelector};
 use super::vendor_id::VendorId;
-use super::writer::Writer;
+use super::writer::{Writer, at_most};
 
 /// Octets of the generic payload header.
 pub const PAYLOAD_HEADER_LENGTH: usize = 4;
@@ -90,16 +90,20 @@ impl std::fmt::Debug for Chain {
 }
 
 impl Chain {
-    /// Writes payloads in order.
+    /// Writes payloads in order. The critical bit is never set: we send no payload that a peer of these RFCs does not know.
     ///
     /// # Errors
     /// [`WriteError`] naming the field that does not fit.
     pub fn write(payloads: &[Payload]) -> Result<Self, WriteError> {
+        at_most("payloads", MOST_PAYLOADS, payloads.len())?;
         let mut writer = Writer::new();
-        write_payloads(&mut writer, payloads)?;
+        for (index, payload) in payloads.iter().enumerate() {
+            let next = first_type(payloads.get(index + 1..).unwrap_or_default());
+            writer.structure("payload", [next.0, 0], |writer| payload.write(writer))?;
+        }
         Ok(Self {
             first: first_type(payloads),
-            octets: Zeroizing::new(writer.finish()),
+            octets: writer.finish(),
         })
     }
 
@@ -153,13 +157,10 @@ impl Chain {
                 return Ok(());
             }
             if seen {
-                return Err(ParseError::Duplicate {
-                    field: "AUTH payload",
-                    offset: step.body.offset(),
-                });
+                return Err(step.body.field("AUTH payload").duplicate());
             }
             seen = true;
-            let mut body = step.body.clone();
+            let mut body = step.body;
             let end = body.offset().saturating_add(body.remaining());
             if let Authentication::Signature { signature, .. } = Authentication::parse(&mut body)? {
                 found = Some(end.saturating_sub(signature.len())..end);
@@ -190,16 +191,12 @@ pub(crate) fn walk<'a>(
     let mut count = 0;
     while payload_type != PayloadType::NONE {
         if count == MOST_PAYLOADS {
-            return Err(ParseError::TooMany {
-                field: "payloads",
-                offset: reader.offset(),
-                limit: MOST_PAYLOADS,
-            });
+            return Err(reader.field("payloads").too_many(MOST_PAYLOADS));
         }
         count += 1;
         let next = PayloadType(reader.u8("next payload")?);
         let flags = reader.u8("payload flags")?;
-        let body = reader.length_prefixed("payload", 2)?;
+        let body = reader.length_prefixed("payload")?;
         visit(Step {
             payload_type,
             next,
@@ -215,6 +212,11 @@ pub(crate) fn walk<'a>(
 }
 
 impl Payload {
+    /// A notification about the IKE SA, without data.
+    pub(crate) fn notification(notify_type: NotifyType) -> Self {
+        Self::Notify(Notify::empty(notify_type))
+    }
+
     /// The payload's type.
     pub fn payload_type(&self) -> PayloadType {
         match self {
@@ -277,12 +279,8 @@ impl Payload {
             }
             PayloadType::KEY_DOWNLOAD => Self::KeyDownload(KeyDownload::parse(body)?),
             PayloadType::ENCRYPTED | PayloadType::ENCRYPTED_FRAGMENT => {
-                return Err(ParseError::Value {
-                    field: "payload type",
-                    offset: step.body.offset(),
-                    expected: "not an encrypted payload inside a chain",
-                    found: u64::from(step.payload_type.0),
-                });
+                let (field, found) = (body.field("payload type"), step.payload_type.0);
+                return Err(field.invalid("not an encrypted payload inside a chain", found));
             }
             payload_type if step.flags & CRITICAL != 0 => {
                 return Err(ParseError::UnsupportedCriticalPayload { payload_type });
@@ -319,27 +317,8 @@ impl Payload {
 }
 
 /// Type of the first payload, for the header in front of the chain.
-pub(crate) fn first_type(payloads: &[Payload]) -> PayloadType {
+fn first_type(payloads: &[Payload]) -> PayloadType {
     payloads
         .first()
         .map_or(PayloadType::NONE, Payload::payload_type)
-}
-
-/// Writes payloads with their generic headers; the critical bit is never set (we send no payload that a peer
-/// of these RFCs does not know).
-pub(crate) fn write_payloads(writer: &mut Writer, payloads: &[Payload]) -> Result<(), WriteError> {
-    if payloads.len() > MOST_PAYLOADS {
-        return Err(WriteError::TooLong {
-            field: "payloads",
-            limit: MOST_PAYLOADS,
-            found: payloads.len(),
-        });
-    }
-    for (index, payload) in payloads.iter().enumerate() {
-        let rest = payloads.get(index + 1..).unwrap_or_default();
-        writer.u8(first_type(rest).0);
-        writer.u8(0);
-        writer.length_prefixed("payload", 2, |writer| payload.write(writer))?;
-    }
-    Ok(())
 }

@@ -1,6 +1,6 @@
 //! A bounded reader: every step says which field it reads and stays inside its parent.
 
-use super::error::ParseError;
+use super::error::{Field, ParseError};
 
 /// Reads a slice from front to back. A reader made by [`Reader::sub`] cannot see past its own
 /// end, so no nested structure can reach into what follows its parent.
@@ -29,6 +29,11 @@ impl<'a> Reader<'a> {
         self.offset
     }
 
+    /// The field `name` that starts at the next octet, for errors.
+    pub fn field(&self, name: &'static str) -> Field {
+        Field::at(name, self.offset)
+    }
+
     /// Octets not read yet.
     pub fn remaining(&self) -> usize {
         self.rest.len()
@@ -37,11 +42,6 @@ impl<'a> Reader<'a> {
     /// Whether everything was read.
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
-    }
-
-    /// The next octet, without reading it.
-    pub fn peek(&self) -> Option<u8> {
-        self.rest.first().copied()
     }
 
     /// Reads `length` octets.
@@ -113,37 +113,17 @@ impl<'a> Reader<'a> {
         self.array(field).map(u32::from_be_bytes)
     }
 
-    /// Reads eight octets in network order.
-    ///
-    /// # Errors
-    /// [`ParseError::Truncated`] when fewer remain.
-    pub fn u64(&mut self, field: &'static str) -> Result<u64, ParseError> {
-        self.array(field).map(u64::from_be_bytes)
-    }
-
-    /// Reads a 2-octet length that counts from `counted_before` octets ahead of itself to the end of
-    /// the structure, and returns a reader for what follows the length field.
-    ///
-    /// With `counted_before` 2 this is the payload, policy and bag length of RFC 7296 and RFC 9838:
-    /// two octets, the length, the content.
+    /// Reads the 2-octet length of a payload, policy or key bag, which also counts itself and the two octets ahead of it
+    /// (RFC 7296 §3.2), and returns a reader for what follows the length field.
     ///
     /// # Errors
     /// [`ParseError::Length`] when the length does not even cover itself,
     /// [`ParseError::Truncated`] when it reaches past the parent.
-    pub fn length_prefixed(
-        &mut self,
-        field: &'static str,
-        counted_before: usize,
-    ) -> Result<Reader<'a>, ParseError> {
-        let offset = self.offset;
+    pub fn length_prefixed(&mut self, field: &'static str) -> Result<Reader<'a>, ParseError> {
+        let start = self.field(field);
         let found = usize::from(self.u16(field)?);
-        let Some(length) = found.checked_sub(counted_before.saturating_add(2)) else {
-            return Err(ParseError::Length {
-                field,
-                offset,
-                expected: "at least the structure's own header",
-                found,
-            });
+        let Some(length) = found.checked_sub(4) else {
+            return Err(start.wrong_length("at least the structure's own header", found));
         };
         self.sub(field, length)
     }
@@ -156,11 +136,7 @@ impl<'a> Reader<'a> {
         if self.rest.is_empty() {
             return Ok(());
         }
-        Err(ParseError::Length {
-            field,
-            offset: self.offset,
-            expected: "no octets after the last field",
-            found: self.rest.len(),
-        })
+        let field = self.field(field);
+        Err(field.wrong_length("no octets after the last field", self.rest.len()))
     }
 }

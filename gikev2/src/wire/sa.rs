@@ -147,32 +147,20 @@ impl Transform {
 
     /// The Key Length attribute in bits.
     pub fn key_length(&self) -> Option<u16> {
-        self.attributes
-            .iter()
-            .find_map(|attribute| match attribute {
-                Attribute::Short {
-                    attribute_type,
-                    value,
-                } if *attribute_type == TransformAttributeType::KEY_LENGTH.0 => Some(*value),
-                _ => None,
-            })
+        let wanted = TransformAttributeType::KEY_LENGTH.0;
+        self.attributes.iter().find_map(|it| match it {
+            Attribute::Short { value, .. } if it.attribute_type() == wanted => Some(*value),
+            _ => None,
+        })
     }
 
     /// The Signature Algorithm Identifier attribute, DER.
     pub fn signature_algorithm(&self) -> Option<&[u8]> {
-        self.attributes
-            .iter()
-            .find_map(|attribute| match attribute {
-                Attribute::Long {
-                    attribute_type,
-                    value,
-                } if *attribute_type
-                    == TransformAttributeType::SIGNATURE_ALGORITHM_IDENTIFIER.0 =>
-                {
-                    Some(value.as_slice())
-                }
-                _ => None,
-            })
+        let wanted = TransformAttributeType::SIGNATURE_ALGORITHM_IDENTIFIER.0;
+        self.attributes.iter().find_map(|it| match it {
+            Attribute::Long { value, .. } if it.attribute_type() == wanted => Some(&value[..]),
+            _ => None,
+        })
     }
 
     /// Whether the transform has an attribute we do not know, which rules it out (RFC 7296 §3.3.6).
@@ -194,11 +182,8 @@ impl Transform {
         let mut attributes = Vec::new();
         while !reader.is_empty() {
             if attributes.len() == MOST_TRANSFORM_ATTRIBUTES {
-                return Err(ParseError::TooMany {
-                    field: "transform attributes",
-                    offset: reader.offset(),
-                    limit: MOST_TRANSFORM_ATTRIBUTES,
-                });
+                let field = reader.field("transform attributes");
+                return Err(field.too_many(MOST_TRANSFORM_ATTRIBUTES));
             }
             attributes.push(Attribute::parse(reader)?);
         }
@@ -210,15 +195,12 @@ impl Transform {
     }
 
     fn write(&self, writer: &mut Writer, last: bool) -> Result<(), WriteError> {
-        writer.u8(if last { 0 } else { MORE_TRANSFORMS });
-        writer.u8(0);
-        writer.length_prefixed("transform", 2, |writer| {
+        let more = if last { 0 } else { MORE_TRANSFORMS };
+        writer.structure("transform", [more, 0], |writer| {
             writer.u8(self.transform_type.0);
             writer.u8(0);
             writer.u16(self.id);
-            self.attributes
-                .iter()
-                .try_for_each(|attribute| attribute.write(writer))
+            Attribute::write_all(&self.attributes, writer)
         })
     }
 }
@@ -228,25 +210,16 @@ impl Transform {
 pub(crate) fn parse_transforms(reader: &mut Reader<'_>) -> Result<Vec<Transform>, ParseError> {
     let mut transforms = Vec::new();
     loop {
-        let offset = reader.offset();
         if transforms.len() == MOST_TRANSFORMS {
-            return Err(ParseError::TooMany {
-                field: "transforms",
-                offset,
-                limit: MOST_TRANSFORMS,
-            });
+            return Err(reader.field("transforms").too_many(MOST_TRANSFORMS));
         }
-        let last = reader.u8("transform last substructure")?;
+        let field = reader.field("transform last substructure");
+        let last = reader.u8(field.name)?;
         if last != 0 && last != MORE_TRANSFORMS {
-            return Err(ParseError::Value {
-                field: "transform last substructure",
-                offset,
-                expected: "0 or 3",
-                found: u64::from(last),
-            });
+            return Err(field.invalid("0 or 3", last));
         }
         reader.u8("transform reserved")?;
-        let mut body = reader.length_prefixed("transform", 2)?;
+        let mut body = reader.length_prefixed("transform")?;
         transforms.push(Transform::parse_body(&mut body)?);
         if last == 0 {
             return Ok(transforms);
@@ -260,10 +233,7 @@ pub(crate) fn write_transforms(
     transforms: &[Transform],
 ) -> Result<(), WriteError> {
     let Some((last, others)) = transforms.split_last() else {
-        return Err(WriteError::Invalid {
-            field: "transforms",
-            expected: "at least one",
-        });
+        return Err(WriteError::invalid("transforms", "at least one"));
     };
     for transform in others {
         transform.write(writer, false)?;
@@ -272,29 +242,19 @@ pub(crate) fn write_transforms(
 }
 
 impl SecurityAssociation {
-    /// Reads the content of an SA payload.
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
         let mut proposals = Vec::new();
         loop {
-            let offset = reader.offset();
             if proposals.len() == MOST_PROPOSALS {
-                return Err(ParseError::TooMany {
-                    field: "proposals",
-                    offset,
-                    limit: MOST_PROPOSALS,
-                });
+                return Err(reader.field("proposals").too_many(MOST_PROPOSALS));
             }
-            let last = reader.u8("proposal last substructure")?;
+            let field = reader.field("proposal last substructure");
+            let last = reader.u8(field.name)?;
             if last != 0 && last != MORE_PROPOSALS {
-                return Err(ParseError::Value {
-                    field: "proposal last substructure",
-                    offset,
-                    expected: "0 or 2",
-                    found: u64::from(last),
-                });
+                return Err(field.invalid("0 or 2", last));
             }
             reader.u8("proposal reserved")?;
-            let body = reader.length_prefixed("proposal", 2)?;
+            let body = reader.length_prefixed("proposal")?;
             proposals.push(Proposal::parse_body(body)?);
             if last == 0 {
                 return Ok(Self { proposals });
@@ -302,13 +262,9 @@ impl SecurityAssociation {
         }
     }
 
-    /// Writes the content of an SA payload.
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         let Some((last, others)) = self.proposals.split_last() else {
-            return Err(WriteError::Invalid {
-                field: "proposals",
-                expected: "at least one",
-            });
+            return Err(WriteError::invalid("proposals", "at least one"));
         };
         for proposal in others {
             proposal.write(writer, false)?;
@@ -322,8 +278,8 @@ impl Proposal {
         let number = reader.u8("proposal number")?;
         let protocol = ProtocolId(reader.u8("proposal protocol")?);
         let spi_size = usize::from(reader.u8("proposal SPI size")?);
-        let count_offset = reader.offset();
-        let count = usize::from(reader.u8("number of transforms")?);
+        let count_field = reader.field("number of transforms");
+        let count = usize::from(reader.u8(count_field.name)?);
         let spi = reader.take("proposal SPI", spi_size)?.to_vec();
         let transforms = if count == 0 && reader.is_empty() {
             Vec::new()
@@ -331,12 +287,8 @@ impl Proposal {
             parse_transforms(&mut reader)?
         };
         if transforms.len() != count {
-            return Err(ParseError::Length {
-                field: "number of transforms",
-                offset: count_offset,
-                expected: "the number of transforms present",
-                found: count,
-            });
+            let expected = "the number of transforms present";
+            return Err(count_field.wrong_length(expected, count));
         }
         reader.finish("proposal")?;
         Ok(Self {
@@ -348,15 +300,11 @@ impl Proposal {
     }
 
     fn write(&self, writer: &mut Writer, last: bool) -> Result<(), WriteError> {
-        writer.u8(if last { 0 } else { MORE_PROPOSALS });
-        writer.u8(0);
+        let more = if last { 0 } else { MORE_PROPOSALS };
         let spi_size = length_u8("proposal SPI", self.spi.len())?;
         let count = length_u8("number of transforms", self.transforms.len())?;
-        writer.length_prefixed("proposal", 2, |writer| {
-            writer.u8(self.number);
-            writer.u8(self.protocol.0);
-            writer.u8(spi_size);
-            writer.u8(count);
+        writer.structure("proposal", [more, 0], |writer| {
+            writer.bytes(&[self.number, self.protocol.0, spi_size, count]);
             writer.bytes(&self.spi);
             if self.transforms.is_empty() {
                 return Ok(());

@@ -81,7 +81,7 @@ impl AddressRange {
         ipv4: bool,
         field: &'static str,
     ) -> Result<Self, ParseError> {
-        let offset = reader.offset();
+        let place = reader.field(field);
         let (start, end) = if ipv4 {
             (
                 IpAddr::from(reader.array::<4>(field)?),
@@ -93,12 +93,8 @@ impl AddressRange {
                 IpAddr::from(reader.array::<16>(field)?),
             )
         };
-        Self::new(start, end).ok_or(ParseError::Value {
-            field,
-            offset,
-            expected: "a first address not above the last",
-            found: 0,
-        })
+        Self::new(start, end)
+            .ok_or_else(|| place.invalid("a first address not above the last", 0_u8))
     }
 
     /// Writes start and end address.
@@ -153,18 +149,14 @@ impl PortRange {
 
     /// Reads first and last port; only OPAQUE may have them in the wrong order.
     pub(crate) fn parse(reader: &mut Reader<'_>, field: &'static str) -> Result<Self, ParseError> {
-        let offset = reader.offset();
+        let place = reader.field(field);
         let range = Self {
             start: reader.u16(field)?,
             end: reader.u16(field)?,
         };
         if range.start > range.end && range != Self::OPAQUE {
-            return Err(ParseError::Value {
-                field,
-                offset,
-                expected: "a first port not above the last",
-                found: u64::from(range.start),
-            });
+            let expected = "a first port not above the last";
+            return Err(place.invalid(expected, range.start));
         }
         Ok(range)
     }
@@ -203,30 +195,17 @@ impl TrafficSelector {
     /// [`ParseError`] for an unknown type, a length that does not belong to the type, or a range whose
     /// start is above its end.
     pub fn parse(reader: &mut Reader<'_>) -> Result<Self, ParseError> {
-        let offset = reader.offset();
-        let selector_type = TrafficSelectorType(reader.u8("traffic selector type")?);
-        let (ipv4, length) = match selector_type {
+        let type_field = reader.field("traffic selector type");
+        let (ipv4, length) = match TrafficSelectorType(reader.u8(type_field.name)?) {
             TrafficSelectorType::IPV4_ADDRESS_RANGE => (true, 16),
             TrafficSelectorType::IPV6_ADDRESS_RANGE => (false, 40),
-            other => {
-                return Err(ParseError::Value {
-                    field: "traffic selector type",
-                    offset,
-                    expected: "7 or 8",
-                    found: u64::from(other.0),
-                });
-            }
+            other => return Err(type_field.invalid("7 or 8", other.0)),
         };
         let protocol = reader.u8("traffic selector protocol")?;
-        let length_offset = reader.offset();
+        let field = reader.field("traffic selector");
         let found = usize::from(reader.u16("traffic selector length")?);
         if found != length {
-            return Err(ParseError::Length {
-                field: "traffic selector",
-                offset: length_offset,
-                expected: "16 for IPv4 and 40 for IPv6",
-                found,
-            });
+            return Err(field.wrong_length("16 for IPv4 and 40 for IPv6", found));
         }
         let ports = PortRange::parse(reader, "traffic selector ports")?;
         let addresses = AddressRange::parse(reader, ipv4, "traffic selector addresses")?;
@@ -260,11 +239,7 @@ pub(crate) fn parse_payload(reader: &mut Reader<'_>) -> Result<Vec<TrafficSelect
     let count = usize::from(reader.u8("number of traffic selectors")?);
     reader.take("traffic selectors reserved", 3)?;
     if count > MOST_SELECTORS {
-        return Err(ParseError::TooMany {
-            field: "traffic selectors",
-            offset: reader.offset(),
-            limit: MOST_SELECTORS,
-        });
+        return Err(reader.field("traffic selectors").too_many(MOST_SELECTORS));
     }
     (0..count).map(|_| TrafficSelector::parse(reader)).collect()
 }

@@ -19,12 +19,10 @@ impl VendorId {
         self.0 == private::VENDOR_ID
     }
 
-    /// Reads the content of the payload.
     pub(crate) fn parse(reader: &mut Reader<'_>) -> Self {
         Self(reader.take_rest().to_vec())
     }
 
-    /// Writes the content of the payload.
     pub(crate) fn write(&self, writer: &mut Writer) {
         writer.bytes(&self.0);
     }

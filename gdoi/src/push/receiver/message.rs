@@ -113,8 +113,7 @@ impl Receiver {
             "SEQ, D, SA, KD or SIG",
         )?;
         let deletes = payloads
-            .iter()
-            .filter(|payload| payload.payload_type == PayloadType::DELETE)
+            .of_type(PayloadType::DELETE)
             .map(Delete::parse)
             .collect::<Result<_, _>>()?;
         let policy = payloads.at_most_one(PayloadType::SECURITY_ASSOCIATION)?;
@@ -160,12 +159,6 @@ impl Receiver {
         message: &[u8],
         content: Content,
     ) -> Accepted {
-        let Content {
-            deletes: payloads,
-            policy,
-            keys,
-            new_kek,
-        } = content;
         // The KEKs change their places below.
         let acknowledgement = self.acknowledge(index, number);
         let spi = self.keks.get_mut(index).map(|held| {
@@ -173,7 +166,7 @@ impl Receiver {
             held.kek.spi
         });
         let mut deletes = Deletes::default();
-        for delete in payloads {
+        for delete in content.deletes {
             match delete {
                 Delete::Teks(spis) => {
                     deletes.all_teks |= spis.contains(&Spi::ZERO);
@@ -190,16 +183,16 @@ impl Receiver {
                 Delete::Associations(_) => {}
             }
         }
-        let installed = new_kek.as_ref().map(|held| held.kek.spi);
-        if let Some(new) = new_kek {
+        let installed = content.new_kek.as_ref().map(|held| held.kek.spi);
+        if let Some(new) = content.new_kek {
             self.install(new);
         }
         deletes.no_kek = self.current().is_none();
         Accepted {
             spi: spi.unwrap_or(RekeySpi::ZERO),
             sequence: number,
-            policy,
-            keys,
+            policy: content.policy,
+            keys: content.keys,
             new_kek: installed,
             deletes,
             acknowledgement,
@@ -255,10 +248,6 @@ impl Held {
                     .verifies(self.signature_hash, &parts, signature.body())
             })
         });
-        if valid {
-            Ok(number)
-        } else {
-            Err(PushError::Signature)
-        }
+        valid.then_some(number).ok_or(PushError::Signature)
     }
 }

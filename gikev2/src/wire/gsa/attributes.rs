@@ -1,16 +1,14 @@
 //! Reading the attributes of policies and key bags: each type in its registered form, single-valued ones
 //! at most once (RFC 9838 §4.4.2.2, §4.4.3.1, §4.5).
 
-use crate::wire::attribute::Attribute;
-use crate::wire::error::ParseError;
+use crate::wire::attribute::{Attribute, SHORT_FORM};
+use crate::wire::error::{Field, ParseError};
 use crate::wire::reader::Reader;
-
-use super::MOST_ATTRIBUTES;
 
 /// An attribute as read, without copying its value.
 pub(crate) struct RawAttribute<'a> {
     pub(crate) attribute_type: u16,
-    pub(crate) offset: usize,
+    offset: usize,
     value: Value<'a>,
 }
 
@@ -20,6 +18,11 @@ enum Value<'a> {
 }
 
 impl<'a> RawAttribute<'a> {
+    /// The attribute under its registered name, for errors.
+    pub(crate) fn field(&self, name: &'static str) -> Field {
+        Field::at(name, self.offset)
+    }
+
     /// The value of a short attribute.
     pub(crate) fn short(&self, field: &'static str) -> Result<u16, ParseError> {
         match &self.value {
@@ -47,19 +50,33 @@ impl<'a> RawAttribute<'a> {
         Ok(octets)
     }
 
-    /// The value of a long attribute of exactly two octets.
-    pub(crate) fn long_u16(&self, field: &'static str) -> Result<u16, ParseError> {
-        self.long_array(field).map(u16::from_be_bytes)
+    /// Stores the value of a short attribute that may appear once.
+    pub(crate) fn store_short(
+        &self,
+        slot: &mut Option<u16>,
+        field: &'static str,
+    ) -> Result<(), ParseError> {
+        self.field(field).set_once(slot, self.short(field)?)
     }
 
-    /// The value of a long attribute of exactly four octets.
-    pub(crate) fn long_u32(&self, field: &'static str) -> Result<u32, ParseError> {
-        self.long_array(field).map(u32::from_be_bytes)
+    /// Stores the value of a long attribute of exactly four octets that may appear once.
+    pub(crate) fn store_u32(
+        &self,
+        slot: &mut Option<u32>,
+        field: &'static str,
+    ) -> Result<(), ParseError> {
+        let value = u32::from_be_bytes(self.long_array(field)?);
+        self.field(field).set_once(slot, value)
     }
 
-    /// The value of a long attribute of exactly eight octets.
-    pub(crate) fn long_u64(&self, field: &'static str) -> Result<u64, ParseError> {
-        self.long_array(field).map(u64::from_be_bytes)
+    /// Stores the value of a long attribute of exactly eight octets that may appear once.
+    pub(crate) fn store_u64(
+        &self,
+        slot: &mut Option<u64>,
+        field: &'static str,
+    ) -> Result<(), ParseError> {
+        let value = u64::from_be_bytes(self.long_array(field)?);
+        self.field(field).set_once(slot, value)
     }
 
     /// A copy that owns its value.
@@ -77,12 +94,7 @@ impl<'a> RawAttribute<'a> {
     }
 
     fn wrong_form(&self, field: &'static str, expected: &'static str) -> ParseError {
-        ParseError::Value {
-            field,
-            offset: self.offset,
-            expected,
-            found: u64::from(self.attribute_type),
-        }
+        self.field(field).invalid(expected, self.attribute_type)
     }
 }
 
@@ -94,13 +106,8 @@ pub(crate) struct AttributeReader<'r, 'a> {
 }
 
 impl<'r, 'a> AttributeReader<'r, 'a> {
-    /// Walks at most the usual number of attributes.
-    pub(crate) fn new(reader: &'r mut Reader<'a>) -> Self {
-        Self::with_limit(reader, MOST_ATTRIBUTES)
-    }
-
     /// Walks at most `limit` attributes.
-    pub(crate) fn with_limit(reader: &'r mut Reader<'a>, limit: usize) -> Self {
+    pub(crate) fn new(reader: &'r mut Reader<'a>, limit: usize) -> Self {
         Self {
             reader,
             count: 0,
@@ -115,38 +122,20 @@ impl<'r, 'a> AttributeReader<'r, 'a> {
         }
         let offset = self.reader.offset();
         if self.count == self.limit {
-            return Err(ParseError::TooMany {
-                field: "attributes",
-                offset,
-                limit: self.limit,
-            });
+            return Err(Field::at("attributes", offset).too_many(self.limit));
         }
         self.count += 1;
         let attribute_type = self.reader.u16("attribute type")?;
-        let value = if attribute_type & 0x8000 != 0 {
+        let value = if attribute_type & SHORT_FORM != 0 {
             Value::Short(self.reader.u16("attribute value")?)
         } else {
             let length = usize::from(self.reader.u16("attribute length")?);
             Value::Long(self.reader.sub("attribute value", length)?)
         };
         Ok(Some(RawAttribute {
-            attribute_type: attribute_type & 0x7fff,
+            attribute_type: attribute_type & !SHORT_FORM,
             offset,
             value,
         }))
     }
-}
-
-/// Stores the value of a single-valued attribute.
-pub(crate) fn set_once<T>(
-    slot: &mut Option<T>,
-    value: T,
-    field: &'static str,
-    offset: usize,
-) -> Result<(), ParseError> {
-    if slot.is_some() {
-        return Err(ParseError::Duplicate { field, offset });
-    }
-    *slot = Some(value);
-    Ok(())
 }

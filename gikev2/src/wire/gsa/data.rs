@@ -1,6 +1,6 @@
 //! The policy of a Data-Security SA (RFC 9838 §4.4.2), with our private attributes.
 
-use crate::wire::attribute::{Attribute, write_long};
+use crate::wire::attribute::Attribute;
 use crate::wire::error::{ParseError, WriteError};
 use crate::wire::private::PrivateUse;
 use crate::wire::reader::Reader;
@@ -10,8 +10,8 @@ use crate::wire::spi::Spi;
 use crate::wire::ts::TrafficSelector;
 use crate::wire::writer::Writer;
 
-use super::attributes::{AttributeReader, set_once};
-use super::transform_of;
+use super::attributes::AttributeReader;
+use super::{MOST_ATTRIBUTES, transform_of};
 
 /// How ESP packets of an SA travel (private attribute ENCAPSULATION).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -97,70 +97,48 @@ impl DataSaPolicy {
             protocol,
             ..Self::esp(spi, source, destination, transforms)
         };
-        let mut attributes = AttributeReader::new(reader);
+        let mut attributes = AttributeReader::new(reader, MOST_ATTRIBUTES);
         while let Some(attribute) = attributes.next()? {
-            let offset = attribute.offset;
             if private.hides(attribute.attribute_type) {
                 policy.unknown.push(attribute.to_attribute());
                 continue;
             }
             match GsaAttributeType(attribute.attribute_type) {
-                GsaAttributeType::KEY_LIFETIME => set_once(
-                    &mut policy.lifetime_seconds,
-                    attribute.long_u32("GSA_KEY_LIFETIME")?,
-                    "GSA_KEY_LIFETIME",
-                    offset,
-                )?,
-                GsaAttributeType::INITIAL_MESSAGE_ID => {
-                    return Err(ParseError::Value {
-                        field: "GSA_INITIAL_MESSAGE_ID",
-                        offset,
-                        expected: "only in a GIKE_UPDATE policy",
-                        found: u64::from(protocol.0),
-                    });
+                GsaAttributeType::KEY_LIFETIME => {
+                    attribute.store_u32(&mut policy.lifetime_seconds, "GSA_KEY_LIFETIME")?;
                 }
-                GsaAttributeType::NEXT_SPI => policy
-                    .next_spis
-                    .push(Spi(attribute.long_u32("GSA_NEXT_SPI")?)),
-                GsaAttributeType::ACTIVATION_DELAY_MS => set_once(
-                    &mut policy.activation_delay_ms,
-                    attribute.long_u32("ACTIVATION_DELAY_MS")?,
-                    "ACTIVATION_DELAY_MS",
-                    offset,
-                )?,
-                GsaAttributeType::ASSOCIATION => set_once(
-                    &mut policy.association,
-                    attribute.long_u16("ASSOCIATION")?,
-                    "ASSOCIATION",
-                    offset,
-                )?,
-                GsaAttributeType::PSEUDOTIME_WINDOW_MS => set_once(
-                    &mut policy.pseudotime_window_ms,
-                    attribute.long_u32("PSEUDOTIME_WINDOW_MS")?,
-                    "PSEUDOTIME_WINDOW_MS",
-                    offset,
-                )?,
+                GsaAttributeType::INITIAL_MESSAGE_ID => {
+                    let field = attribute.field("GSA_INITIAL_MESSAGE_ID");
+                    return Err(field.invalid("only in a GIKE_UPDATE policy", protocol.0));
+                }
+                GsaAttributeType::NEXT_SPI => {
+                    let spi = u32::from_be_bytes(attribute.long_array("GSA_NEXT_SPI")?);
+                    policy.next_spis.push(Spi(spi));
+                }
+                GsaAttributeType::ACTIVATION_DELAY_MS => {
+                    attribute.store_u32(&mut policy.activation_delay_ms, "ACTIVATION_DELAY_MS")?;
+                }
+                GsaAttributeType::ASSOCIATION => {
+                    let field = attribute.field("ASSOCIATION");
+                    let number = u16::from_be_bytes(attribute.long_array(field.name)?);
+                    field.set_once(&mut policy.association, number)?;
+                }
+                GsaAttributeType::PSEUDOTIME_WINDOW_MS => {
+                    attribute
+                        .store_u32(&mut policy.pseudotime_window_ms, "PSEUDOTIME_WINDOW_MS")?;
+                }
                 GsaAttributeType::ENCAPSULATION => {
-                    let value = match attribute.long_u16("ENCAPSULATION")? {
+                    let field = attribute.field("ENCAPSULATION");
+                    let value = match u16::from_be_bytes(attribute.long_array(field.name)?) {
                         0 => Encapsulation::Raw,
                         1 => Encapsulation::Udp,
-                        other => {
-                            return Err(ParseError::Value {
-                                field: "ENCAPSULATION",
-                                offset,
-                                expected: "0 or 1",
-                                found: u64::from(other),
-                            });
-                        }
+                        other => return Err(field.invalid("0 or 1", other)),
                     };
-                    set_once(&mut policy.encapsulation, value, "ENCAPSULATION", offset)?;
+                    field.set_once(&mut policy.encapsulation, value)?;
                 }
-                GsaAttributeType::LIFETIME_KILOBYTES => set_once(
-                    &mut policy.lifetime_kilobytes,
-                    attribute.long_u64("LIFETIME_KILOBYTES")?,
-                    "LIFETIME_KILOBYTES",
-                    offset,
-                )?,
+                GsaAttributeType::LIFETIME_KILOBYTES => {
+                    attribute.store_u64(&mut policy.lifetime_kilobytes, "LIFETIME_KILOBYTES")?;
+                }
                 _ => policy.unknown.push(attribute.to_attribute()),
             }
         }
@@ -173,7 +151,7 @@ impl DataSaPolicy {
         self.destination.write(writer);
         write_transforms(writer, &self.transforms)?;
         let mut long = |attribute_type: GsaAttributeType, value: &[u8]| {
-            write_long(writer, attribute_type.0, value)
+            writer.long_attribute(attribute_type.0, value)
         };
         if let Some(seconds) = self.lifetime_seconds {
             long(GsaAttributeType::KEY_LIFETIME, &seconds.to_be_bytes())?;
@@ -188,10 +166,8 @@ impl DataSaPolicy {
             long(GsaAttributeType::ASSOCIATION, &association.to_be_bytes())?;
         }
         if let Some(window) = self.pseudotime_window_ms {
-            long(
-                GsaAttributeType::PSEUDOTIME_WINDOW_MS,
-                &window.to_be_bytes(),
-            )?;
+            let value = window.to_be_bytes();
+            long(GsaAttributeType::PSEUDOTIME_WINDOW_MS, &value)?;
         }
         if let Some(encapsulation) = self.encapsulation {
             let value: u16 = match encapsulation {
@@ -201,13 +177,9 @@ impl DataSaPolicy {
             long(GsaAttributeType::ENCAPSULATION, &value.to_be_bytes())?;
         }
         if let Some(kilobytes) = self.lifetime_kilobytes {
-            long(
-                GsaAttributeType::LIFETIME_KILOBYTES,
-                &kilobytes.to_be_bytes(),
-            )?;
+            let value = kilobytes.to_be_bytes();
+            long(GsaAttributeType::LIFETIME_KILOBYTES, &value)?;
         }
-        self.unknown
-            .iter()
-            .try_for_each(|attribute| attribute.write(writer))
+        Attribute::write_all(&self.unknown, writer)
     }
 }

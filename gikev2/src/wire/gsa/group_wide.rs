@@ -1,14 +1,15 @@
 //! The group-wide policy (RFC 9838 §4.4.3), with our private attributes.
 
 use crate::wire::access_list::AccessList;
-use crate::wire::attribute::{Attribute, write_long, write_short};
+use crate::wire::attribute::Attribute;
 use crate::wire::error::{ParseError, WriteError};
 use crate::wire::private::PrivateUse;
 use crate::wire::reader::Reader;
 use crate::wire::registry::GroupWideAttributeType;
 use crate::wire::writer::Writer;
 
-use super::attributes::{AttributeReader, set_once};
+use super::MOST_ATTRIBUTES;
+use super::attributes::AttributeReader;
 
 /// Which way group traffic may flow at members (private attribute DIRECTION).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -48,75 +49,50 @@ pub struct GroupWidePolicy {
 impl GroupWidePolicy {
     pub(super) fn parse(reader: &mut Reader<'_>, private: PrivateUse) -> Result<Self, ParseError> {
         let mut policy = Self::default();
-        let mut attributes = AttributeReader::new(reader);
+        let mut attributes = AttributeReader::new(reader, MOST_ATTRIBUTES);
         while let Some(attribute) = attributes.next()? {
-            let offset = attribute.offset;
             if private.hides(attribute.attribute_type) {
                 policy.unknown.push(attribute.to_attribute());
                 continue;
             }
             match GroupWideAttributeType(attribute.attribute_type) {
-                GroupWideAttributeType::ACTIVATION_TIME_DELAY => set_once(
-                    &mut policy.activation_delay_seconds,
-                    attribute.short("GWP_ATD")?,
-                    "GWP_ATD",
-                    offset,
-                )?,
-                GroupWideAttributeType::DEACTIVATION_TIME_DELAY => set_once(
-                    &mut policy.deactivation_delay_seconds,
-                    attribute.short("GWP_DTD")?,
-                    "GWP_DTD",
-                    offset,
-                )?,
-                GroupWideAttributeType::SENDER_ID_BITS => set_once(
-                    &mut policy.sender_id_bits,
-                    attribute.short("GWP_SENDER_ID_BITS")?,
-                    "GWP_SENDER_ID_BITS",
-                    offset,
-                )?,
-                GroupWideAttributeType::PSEUDOTIME => set_once(
-                    &mut policy.pseudotime_ms,
-                    attribute.long_u64("PSEUDOTIME")?,
-                    "PSEUDOTIME",
-                    offset,
-                )?,
+                GroupWideAttributeType::ACTIVATION_TIME_DELAY => {
+                    attribute.store_short(&mut policy.activation_delay_seconds, "GWP_ATD")?;
+                }
+                GroupWideAttributeType::DEACTIVATION_TIME_DELAY => {
+                    attribute.store_short(&mut policy.deactivation_delay_seconds, "GWP_DTD")?;
+                }
+                GroupWideAttributeType::SENDER_ID_BITS => {
+                    attribute.store_short(&mut policy.sender_id_bits, "GWP_SENDER_ID_BITS")?;
+                }
+                GroupWideAttributeType::PSEUDOTIME => {
+                    attribute.store_u64(&mut policy.pseudotime_ms, "PSEUDOTIME")?;
+                }
                 GroupWideAttributeType::ACCESS_LIST => {
-                    let list = AccessList::parse(&mut attribute.long("ACCESS_LIST")?)?;
-                    set_once(&mut policy.access_list, list, "ACCESS_LIST", offset)?;
+                    let field = attribute.field("ACCESS_LIST");
+                    let list = AccessList::parse(&mut attribute.long(field.name)?)?;
+                    field.set_once(&mut policy.access_list, list)?;
                 }
                 GroupWideAttributeType::DIRECTION => {
-                    let direction = match attribute.short("DIRECTION")? {
+                    let field = attribute.field("DIRECTION");
+                    let direction = match attribute.short(field.name)? {
                         0 => Direction::Both,
                         1 => Direction::ReceiveOnly,
-                        other => {
-                            return Err(ParseError::Value {
-                                field: "DIRECTION",
-                                offset,
-                                expected: "0 or 1",
-                                found: u64::from(other),
-                            });
-                        }
+                        other => return Err(field.invalid("0 or 1", other)),
                     };
-                    set_once(&mut policy.direction, direction, "DIRECTION", offset)?;
+                    field.set_once(&mut policy.direction, direction)?;
                 }
-                GroupWideAttributeType::REKEY_SPAN => set_once(
-                    &mut policy.rekey_span_seconds,
-                    attribute.short("REKEY_SPAN")?,
-                    "REKEY_SPAN",
-                    offset,
-                )?,
-                GroupWideAttributeType::POLICY_REVISION => set_once(
-                    &mut policy.policy_revision,
-                    attribute.long_u64("POLICY_REVISION")?,
-                    "POLICY_REVISION",
-                    offset,
-                )?,
-                GroupWideAttributeType::NEXT_AUTH_KEY => set_once(
-                    &mut policy.next_auth_key,
-                    attribute.long("NEXT_AUTH_KEY")?.take_rest().to_vec(),
-                    "NEXT_AUTH_KEY",
-                    offset,
-                )?,
+                GroupWideAttributeType::REKEY_SPAN => {
+                    attribute.store_short(&mut policy.rekey_span_seconds, "REKEY_SPAN")?;
+                }
+                GroupWideAttributeType::POLICY_REVISION => {
+                    attribute.store_u64(&mut policy.policy_revision, "POLICY_REVISION")?;
+                }
+                GroupWideAttributeType::NEXT_AUTH_KEY => {
+                    let field = attribute.field("NEXT_AUTH_KEY");
+                    let key = attribute.long(field.name)?.take_rest().to_vec();
+                    field.set_once(&mut policy.next_auth_key, key)?;
+                }
                 _ => policy.unknown.push(attribute.to_attribute()),
             }
         }
@@ -125,54 +101,40 @@ impl GroupWidePolicy {
 
     pub(super) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         if let Some(seconds) = self.activation_delay_seconds {
-            write_short(
-                writer,
-                GroupWideAttributeType::ACTIVATION_TIME_DELAY.0,
-                seconds,
-            );
+            writer.short_attribute(GroupWideAttributeType::ACTIVATION_TIME_DELAY.0, seconds);
         }
         if let Some(seconds) = self.deactivation_delay_seconds {
-            write_short(
-                writer,
-                GroupWideAttributeType::DEACTIVATION_TIME_DELAY.0,
-                seconds,
-            );
+            writer.short_attribute(GroupWideAttributeType::DEACTIVATION_TIME_DELAY.0, seconds);
         }
         if let Some(bits) = self.sender_id_bits {
-            write_short(writer, GroupWideAttributeType::SENDER_ID_BITS.0, bits);
+            writer.short_attribute(GroupWideAttributeType::SENDER_ID_BITS.0, bits);
         }
         if let Some(pseudotime) = self.pseudotime_ms {
             let value = pseudotime.to_be_bytes();
-            write_long(writer, GroupWideAttributeType::PSEUDOTIME.0, &value)?;
+            writer.long_attribute(GroupWideAttributeType::PSEUDOTIME.0, &value)?;
         }
         if let Some(list) = &self.access_list {
             let mut value = Writer::new();
             list.write(&mut value)?;
-            write_long(
-                writer,
-                GroupWideAttributeType::ACCESS_LIST.0,
-                &value.finish(),
-            )?;
+            writer.long_attribute(GroupWideAttributeType::ACCESS_LIST.0, value.octets())?;
         }
         if let Some(direction) = self.direction {
             let value = match direction {
                 Direction::Both => 0,
                 Direction::ReceiveOnly => 1,
             };
-            write_short(writer, GroupWideAttributeType::DIRECTION.0, value);
+            writer.short_attribute(GroupWideAttributeType::DIRECTION.0, value);
         }
         if let Some(revision) = self.policy_revision {
             let value = revision.to_be_bytes();
-            write_long(writer, GroupWideAttributeType::POLICY_REVISION.0, &value)?;
+            writer.long_attribute(GroupWideAttributeType::POLICY_REVISION.0, &value)?;
         }
         if let Some(key) = &self.next_auth_key {
-            write_long(writer, GroupWideAttributeType::NEXT_AUTH_KEY.0, key)?;
+            writer.long_attribute(GroupWideAttributeType::NEXT_AUTH_KEY.0, key)?;
         }
         if let Some(seconds) = self.rekey_span_seconds {
-            write_short(writer, GroupWideAttributeType::REKEY_SPAN.0, seconds);
+            writer.short_attribute(GroupWideAttributeType::REKEY_SPAN.0, seconds);
         }
-        self.unknown
-            .iter()
-            .try_for_each(|attribute| attribute.write(writer))
+        Attribute::write_all(&self.unknown, writer)
     }
 }

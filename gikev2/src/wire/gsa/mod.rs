@@ -6,7 +6,7 @@ pub mod group_wide;
 pub mod rekey;
 
 use super::attribute::Attribute;
-use super::error::{ParseError, WriteError};
+use super::error::{Field, ParseError, WriteError};
 use super::private::{FIRST_PRIVATE_ATTRIBUTE, PrivateUse};
 use super::reader::Reader;
 use super::registry::{ProtocolId, TransformType};
@@ -41,14 +41,6 @@ pub enum SaPolicy {
 }
 
 impl SaPolicy {
-    /// The protocol identifier.
-    pub fn protocol(&self) -> ProtocolId {
-        match self {
-            Self::Rekey(_) => ProtocolId::GIKE_UPDATE,
-            Self::Data(policy) => policy.protocol,
-        }
-    }
-
     /// The transforms.
     pub fn transforms(&self) -> &[Transform] {
         match self {
@@ -120,31 +112,21 @@ impl GroupSecurityAssociation {
             let offset = reader.offset();
             let protocol = ProtocolId(reader.u8("GSA policy protocol")?);
             let spi_size = reader.u8("GSA policy SPI size")?;
-            let mut body = reader.length_prefixed("GSA policy", 2)?;
+            let mut body = reader.length_prefixed("GSA policy")?;
             if protocol == ProtocolId::NONE {
                 if gsa.group_wide.is_some() {
-                    return Err(ParseError::Duplicate {
-                        field: "GW policy",
-                        offset,
-                    });
+                    return Err(Field::at("GW policy", offset).duplicate());
                 }
                 gsa.group_wide = Some(GroupWidePolicy::parse(&mut body, private)?);
                 continue;
             }
             if gsa.policies.len() == MOST_POLICIES {
-                return Err(ParseError::TooMany {
-                    field: "GSA policies",
-                    offset,
-                    limit: MOST_POLICIES,
-                });
+                return Err(Field::at("GSA policies", offset).too_many(MOST_POLICIES));
             }
             check_spi_size(protocol, spi_size, offset)?;
             let policy = if protocol == ProtocolId::GIKE_UPDATE {
                 if gsa.rekey().is_some() {
-                    return Err(ParseError::Duplicate {
-                        field: "GIKE_UPDATE policy",
-                        offset,
-                    });
+                    return Err(Field::at("GIKE_UPDATE policy", offset).duplicate());
                 }
                 SaPolicy::Rekey(RekeySaPolicy::parse(&mut body)?)
             } else {
@@ -158,23 +140,19 @@ impl GroupSecurityAssociation {
     /// Writes the content of the payload: SA policies, then the group-wide policy.
     pub(crate) fn write(&self, writer: &mut Writer) -> Result<(), WriteError> {
         for policy in &self.policies {
-            writer.u8(policy.protocol().0);
             match policy {
                 SaPolicy::Rekey(policy) => {
-                    writer.u8(16);
-                    writer
-                        .length_prefixed("GIKE_UPDATE policy", 2, |writer| policy.write(writer))?;
+                    let head = [ProtocolId::GIKE_UPDATE.0, 16];
+                    writer.structure("GIKE_UPDATE policy", head, |writer| policy.write(writer))?;
                 }
                 SaPolicy::Data(policy) => {
-                    writer.u8(4);
-                    writer.length_prefixed("data SA policy", 2, |writer| policy.write(writer))?;
+                    let head = [policy.protocol.0, 4];
+                    writer.structure("data SA policy", head, |writer| policy.write(writer))?;
                 }
             }
         }
         if let Some(policy) = &self.group_wide {
-            writer.u8(0);
-            writer.u8(0);
-            writer.length_prefixed("GW policy", 2, |writer| policy.write(writer))?;
+            writer.structure("GW policy", [0, 0], |writer| policy.write(writer))?;
         }
         Ok(())
     }
@@ -195,21 +173,13 @@ pub(crate) fn check_spi_size(
         ProtocolId::GIKE_UPDATE => 16,
         ProtocolId::ESP | ProtocolId::AH => 4,
         other => {
-            return Err(ParseError::Value {
-                field: "protocol of a policy or key bag",
-                offset,
-                expected: "0, 2, 3 or 6",
-                found: u64::from(other.0),
-            });
+            let field = Field::at("protocol of a policy or key bag", offset);
+            return Err(field.invalid("0, 2, 3 or 6", other.0));
         }
     };
     if spi_size == expected {
         return Ok(());
     }
-    Err(ParseError::Value {
-        field: "SPI size of a policy or key bag",
-        offset: offset.saturating_add(1),
-        expected: "16 for GIKE_UPDATE and 4 for ESP and AH",
-        found: u64::from(spi_size),
-    })
+    let field = Field::at("SPI size of a policy or key bag", offset.saturating_add(1));
+    Err(field.invalid("16 for GIKE_UPDATE and 4 for ESP and AH", spi_size))
 }

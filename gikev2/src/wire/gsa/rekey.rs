@@ -1,6 +1,6 @@
 //! The policy of the Rekey SA, protocol GIKE_UPDATE (RFC 9838 §4.4.2).
 
-use crate::wire::attribute::{Attribute, write_long};
+use crate::wire::attribute::Attribute;
 use crate::wire::error::{ParseError, WriteError};
 use crate::wire::reader::Reader;
 use crate::wire::registry::{GsaAttributeType, TransformType};
@@ -9,8 +9,8 @@ use crate::wire::spi::RekeySpi;
 use crate::wire::ts::TrafficSelector;
 use crate::wire::writer::Writer;
 
-use super::attributes::{AttributeReader, set_once};
-use super::transform_of;
+use super::attributes::AttributeReader;
+use super::{MOST_ATTRIBUTES, transform_of};
 
 /// The policy of the Rekey SA.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,21 +50,16 @@ impl RekeySaPolicy {
             next_spis: Vec::new(),
             unknown: Vec::new(),
         };
-        let mut attributes = AttributeReader::new(reader);
+        let mut attributes = AttributeReader::new(reader, MOST_ATTRIBUTES);
         while let Some(attribute) = attributes.next()? {
             match GsaAttributeType(attribute.attribute_type) {
-                GsaAttributeType::KEY_LIFETIME => set_once(
-                    &mut policy.lifetime_seconds,
-                    attribute.long_u32("GSA_KEY_LIFETIME")?,
-                    "GSA_KEY_LIFETIME",
-                    attribute.offset,
-                )?,
-                GsaAttributeType::INITIAL_MESSAGE_ID => set_once(
-                    &mut policy.initial_message_id,
-                    attribute.long_u32("GSA_INITIAL_MESSAGE_ID")?,
-                    "GSA_INITIAL_MESSAGE_ID",
-                    attribute.offset,
-                )?,
+                GsaAttributeType::KEY_LIFETIME => {
+                    attribute.store_u32(&mut policy.lifetime_seconds, "GSA_KEY_LIFETIME")?;
+                }
+                GsaAttributeType::INITIAL_MESSAGE_ID => {
+                    attribute
+                        .store_u32(&mut policy.initial_message_id, "GSA_INITIAL_MESSAGE_ID")?;
+                }
                 GsaAttributeType::NEXT_SPI => policy
                     .next_spis
                     .push(RekeySpi(attribute.long_array("GSA_NEXT_SPI")?)),
@@ -80,24 +75,17 @@ impl RekeySaPolicy {
         self.destination.write(writer);
         write_transforms(writer, &self.transforms)?;
         if let Some(seconds) = self.lifetime_seconds {
-            write_long(
-                writer,
-                GsaAttributeType::KEY_LIFETIME.0,
-                &seconds.to_be_bytes(),
-            )?;
+            writer.long_attribute(GsaAttributeType::KEY_LIFETIME.0, &seconds.to_be_bytes())?;
         }
         if let Some(message_id) = self.initial_message_id {
-            write_long(
-                writer,
+            writer.long_attribute(
                 GsaAttributeType::INITIAL_MESSAGE_ID.0,
                 &message_id.to_be_bytes(),
             )?;
         }
         for spi in &self.next_spis {
-            write_long(writer, GsaAttributeType::NEXT_SPI.0, &spi.0)?;
+            writer.long_attribute(GsaAttributeType::NEXT_SPI.0, &spi.0)?;
         }
-        self.unknown
-            .iter()
-            .try_for_each(|attribute| attribute.write(writer))
+        Attribute::write_all(&self.unknown, writer)
     }
 }
