@@ -15,10 +15,11 @@ use crate::crypto::certificate::{
 use crate::crypto::signature::Signer;
 use crate::wire::{
     Authentication, AuthenticationMethod, Certificate, CertificateEncoding, CertificateRequest,
-    HashAlgorithmId, Identification,
+    HashAlgorithmId, Identification, Payload,
 };
 
 use super::key_schedule::{KeySchedule, Role};
+use super::payloads::Payloads;
 
 /// What a pre-shared key is padded with (RFC 7296 §2.15).
 const KEY_PAD: &[u8] = b"Key Pad for IKEv2";
@@ -111,7 +112,7 @@ pub enum AuthenticationError {
     SharedKey,
     /// The certificate, its chain or its name is not acceptable.
     #[error("certificate not accepted")]
-    Certificate(#[source] CertificateError),
+    Certificate(#[from] CertificateError),
     /// The signature does not verify, or its algorithm is not accepted.
     #[error("wrong signature")]
     Signature,
@@ -124,6 +125,7 @@ pub enum AuthenticationError {
 }
 
 /// The two IKE_SA_INIT messages, octet by octet as sent and received.
+#[derive(Default)]
 pub(crate) struct Transcript {
     /// The last request.
     pub(crate) request: Vec<u8>,
@@ -131,42 +133,12 @@ pub(crate) struct Transcript {
     pub(crate) response: Vec<u8>,
 }
 
-impl Transcript {
-    /// Forgets both, once authentication has used them.
-    pub(crate) fn clear(&mut self) {
-        self.request = Vec::new();
-        self.response = Vec::new();
-    }
-}
-
 /// What every proof in one IKE SA rests on.
 pub(crate) struct Proofs<'a> {
-    /// Keys and nonces.
     pub(crate) schedule: &'a KeySchedule,
-    /// IKE_SA_INIT.
     pub(crate) transcript: &'a Transcript,
     /// Message ID of the authenticating exchange.
     pub(crate) message_id: u32,
-}
-
-/// A peer's signature with all it is checked against.
-pub(crate) struct SignedProof<'a> {
-    /// Whose proof it is.
-    pub(crate) prover: Role,
-    /// The identity that is claimed.
-    pub(crate) identity: &'a Identification,
-    /// The reserved octets of its payload.
-    pub(crate) reserved: [u8; 3],
-    /// The peer's CERT payloads, its own first.
-    pub(crate) certificates: &'a [Certificate],
-    /// Whom we trust.
-    pub(crate) anchors: &'a TrustAnchors,
-    /// Now.
-    pub(crate) unix_time: u64,
-    /// Algorithm of the AUTH payload.
-    pub(crate) algorithm_identifier: &'a [u8],
-    /// Signature value of the AUTH payload.
-    pub(crate) signature: &'a [u8],
 }
 
 impl Proofs<'_> {
@@ -212,70 +184,63 @@ impl Proofs<'_> {
         key: &Secret,
         mic: &[u8],
     ) -> Result<(), AuthenticationError> {
-        if self
-            .mic(prover, &identity.body_with(reserved), key)
-            .matches(mic)
-        {
-            Ok(())
-        } else {
-            Err(AuthenticationError::SharedKey)
+        let expected = self.mic(prover, &identity.body_with(reserved), key);
+        if !expected.matches(mic) {
+            return Err(AuthenticationError::SharedKey);
         }
+        Ok(())
     }
 
-    /// Our proof with a certificate, for a peer that can verify signatures over `hashes`.
+    /// The CERT payloads of our proof with a certificate and its AUTH, for a peer that can verify signatures over `hashes`.
     pub(crate) fn prove_certificate(
         &self,
         prover: Role,
         identity: &Identification,
         credentials: &CertificateCredentials,
         hashes: &[HashAlgorithmId],
-    ) -> Result<(Vec<Certificate>, Authentication), AuthenticationError> {
+    ) -> Result<(Vec<Payload>, Authentication), AuthenticationError> {
         let algorithm = credentials.signer.algorithm();
         if !hashes.contains(&algorithm.hash()) {
             return Err(AuthenticationError::Own);
         }
         let octets = self.octets(prover, &identity.body());
-        let signature = credentials
-            .signer
-            .sign(&octets)
-            .map_err(|_| AuthenticationError::Own)?;
-        let algorithm_identifier = algorithm.algorithm_identifier().to_vec();
-        let certificates = credentials
-            .chain
-            .iter()
-            .map(|der| Certificate::x509(der))
-            .collect();
-        Ok((
-            certificates,
-            Authentication::Signature {
-                algorithm_identifier,
-                signature,
-            },
-        ))
+        let signature = credentials.signer.sign(&octets);
+        let authentication = Authentication::Signature {
+            algorithm_identifier: algorithm.algorithm_identifier().to_vec(),
+            signature: signature.map_err(|_| AuthenticationError::Own)?,
+        };
+        let chain = credentials.chain.iter().map(|der| Certificate::x509(der));
+        Ok((chain.map(Payload::Certificate).collect(), authentication))
     }
 
-    /// Checks the peer's certificate, that it covers the identity, and the signature.
+    /// Checks the certificate in the peer's `message` at `unix_time` (seconds), that it covers the identity, and the signature.
     pub(crate) fn verify_certificate(
         &self,
-        proof: &SignedProof<'_>,
+        prover: Role,
+        identity: &Identification,
+        message: &Payloads,
+        anchors: &TrustAnchors,
+        unix_time: u64,
     ) -> Result<PeerCertificate, AuthenticationError> {
-        let chain: Vec<&[u8]> = proof
+        let Some(Authentication::Signature {
+            algorithm_identifier,
+            signature,
+        }) = &message.authentication
+        else {
+            return Err(AuthenticationError::Missing);
+        };
+        let chain: Vec<&[u8]> = message
             .certificates
             .iter()
             .filter(|certificate| certificate.encoding == CertificateEncoding::X509_SIGNATURE)
             .map(|certificate| certificate.data.as_slice())
             .collect();
-        let certificate = proof
-            .anchors
-            .verify(&chain, proof.unix_time)
-            .map_err(AuthenticationError::Certificate)?;
-        certificate
-            .covers(proof.identity)
-            .map_err(AuthenticationError::Certificate)?;
-        let octets = self.octets(proof.prover, &proof.identity.body_with(proof.reserved));
+        let certificate = anchors.verify(&chain, unix_time)?;
+        certificate.covers(identity)?;
+        let octets = self.octets(prover, &identity.body_with(message.reserved));
         certificate
             .public_key()
-            .verify(proof.algorithm_identifier, &octets, proof.signature)
+            .verify(algorithm_identifier, &octets, signature)
             .map_err(|_| AuthenticationError::Signature)?;
         Ok(certificate)
     }

@@ -1,12 +1,15 @@
 //! Matching the keys of a KD payload to the policies of a GSA payload (RFC 9838 §4.4, §4.5): what registration and
-//! GSA_REKEY have in common. Everything is checked; nothing is installed.
+//! GSA_REKEY have in common. Everything is checked; nothing is installed. The key server writes its KD payloads here too.
 
 use std::collections::BTreeSet;
 
 use crate::Secret;
 use crate::keys::group::RekeySaKeys;
-use crate::keys::wrap;
-use crate::wire::{GroupSecurityAssociation, KeyDownload, RekeySaPolicy, Spi};
+use crate::keys::wrap::{self, WrapError};
+use crate::wire::{
+    DataKeyBag, GroupSecurityAssociation, KeyBag, KeyDownload, MemberKeyBag, ProtocolId,
+    RekeyKeyBag, RekeySaPolicy, RekeySpi, Spi, WrappedKey,
+};
 
 use super::policy::{data_cipher, rekey_cipher};
 
@@ -55,12 +58,54 @@ pub(crate) fn data_keys(
     Ok(keys)
 }
 
+/// `key` under the default key wrap key.
+pub(crate) fn wrapped(
+    default_key: &Secret,
+    key_id: u32,
+    key: &Secret,
+) -> Result<WrappedKey, WrapError> {
+    Ok(WrappedKey {
+        key_id,
+        kwk_id: 0,
+        encrypted: wrap::wrap(default_key, key.as_bytes())?,
+    })
+}
+
+/// A KD payload: the SA_KEYs of a Rekey SA, the keys of ESP under the default key, and the Member Key Bag unless it is empty.
+pub(crate) fn key_download<'a>(
+    default_key: &Secret,
+    rekey: Option<(RekeySpi, Vec<WrappedKey>)>,
+    data: impl Iterator<Item = (Spi, &'a Secret)>,
+    member: MemberKeyBag,
+) -> Result<KeyDownload, WrapError> {
+    let mut bags = Vec::new();
+    if let Some((spi, sa_keys)) = rekey {
+        bags.push(KeyBag::Rekey(RekeyKeyBag {
+            spi,
+            sa_keys,
+            unknown: Vec::new(),
+        }));
+    }
+    for (spi, key) in data {
+        bags.push(KeyBag::Data(DataKeyBag {
+            protocol: ProtocolId::ESP,
+            spi,
+            sa_key: wrapped(default_key, 0, key)?,
+            unknown: Vec::new(),
+        }));
+    }
+    if member != MemberKeyBag::default() {
+        bags.push(KeyBag::Member(member));
+    }
+    Ok(KeyDownload { bags })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::wire::{
-        AddressRange, DataKeyBag, DataSaPolicy, EncryptionId, KeyBag, ProtocolId, SaPolicy,
-        SequenceNumbersId, TrafficSelector, Transform, WrappedKey,
+        AddressRange, DataSaPolicy, EncryptionId, SaPolicy, SequenceNumbersId, TrafficSelector,
+        Transform,
     };
 
     #[test]

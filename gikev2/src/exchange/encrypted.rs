@@ -64,16 +64,8 @@ pub fn seal(
     iv: [u8; IV_LENGTH],
     chain: &Chain,
 ) -> Result<Vec<u8>, WriteError> {
-    let payload_length = chain.octets.len().saturating_add(ENCRYPTED_OVERHEAD);
-    let header = Header {
-        next_payload: PayloadType::ENCRYPTED,
-        ..*header
-    };
-    let mut message = header
-        .to_bytes(payload_length.saturating_add(HEADER_LENGTH))?
-        .to_vec();
-    message.extend_from_slice(&[chain.first.0, 0]);
-    message.extend_from_slice(&length_u16("SK payload", payload_length)?.to_be_bytes());
+    let length = chain.octets.len().saturating_add(ENCRYPTED_OVERHEAD);
+    let mut message = headers(header, PayloadType::ENCRYPTED, [chain.first.0, 0], length)?;
     seal_padded(&mut message, key, iv, &chain.octets)?;
     Ok(message)
 }
@@ -97,28 +89,42 @@ pub fn seal_fragment(
             expected: "1 to total fragments",
         });
     }
-    let payload_length = part
-        .len()
-        .saturating_add(ENCRYPTED_OVERHEAD + NUMBERS_LENGTH);
-    let header = Header {
-        next_payload: PayloadType::ENCRYPTED_FRAGMENT,
-        ..*header
-    };
-    let mut message = header
-        .to_bytes(payload_length.saturating_add(HEADER_LENGTH))?
-        .to_vec();
     let first_inner = if position.number == 1 {
         first_inner
     } else {
         PayloadType::NONE
     };
-    message.extend_from_slice(&[first_inner.0, 0]);
-    message.extend_from_slice(&length_u16("SKF payload", payload_length)?.to_be_bytes());
+    let length = part
+        .len()
+        .saturating_add(ENCRYPTED_OVERHEAD + NUMBERS_LENGTH);
+    let head = [first_inner.0, 0];
+    let mut message = headers(header, PayloadType::ENCRYPTED_FRAGMENT, head, length)?;
     message.extend_from_slice(&position.number.to_be_bytes());
     message.extend_from_slice(&position.total.to_be_bytes());
     seal_padded(&mut message, key, iv, part)?;
     Ok(message)
 }
+
+/// The IKE header, and the generic header of its only payload: SK or SKF of `length` octets that begins with `head`.
+fn headers(
+    header: &Header,
+    next_payload: PayloadType,
+    head: [u8; 2],
+    length: usize,
+) -> Result<Vec<u8>, WriteError> {
+    let field = match next_payload {
+        PayloadType::ENCRYPTED => "SK payload",
+        _ => "SKF payload",
+    };
+    let header = Header {
+        next_payload,
+        ..*header
+    };
+    let header = header.to_bytes(length.saturating_add(HEADER_LENGTH))?;
+    let length = length_u16(field, length)?.to_be_bytes();
+    Ok([&header[..], &head, &length].concat())
+}
+
 /// Appends IV, ciphertext of `plaintext` with an empty padding, and ICV. What the message holds so far is the
 /// associated data.
 pub(crate) fn seal_padded(
@@ -154,15 +160,8 @@ pub fn authenticated_octets(
     flags: u8,
     chain: &Chain,
 ) -> Result<Zeroizing<Vec<u8>>, WriteError> {
-    let payload_length = chain.octets.len().saturating_add(PAYLOAD_HEADER_LENGTH);
-    let header = Header {
-        next_payload: PayloadType::ENCRYPTED,
-        ..*header
-    };
-    let mut octets = Zeroizing::new(Vec::with_capacity(payload_length + HEADER_LENGTH));
-    octets.extend_from_slice(&header.to_bytes(payload_length.saturating_add(HEADER_LENGTH))?);
-    octets.extend_from_slice(&[chain.first.0, flags]);
-    octets.extend_from_slice(&length_u16("SK payload", payload_length)?.to_be_bytes());
-    octets.extend_from_slice(&chain.octets);
-    Ok(octets)
+    let length = chain.octets.len().saturating_add(PAYLOAD_HEADER_LENGTH);
+    let head = [chain.first.0, flags];
+    let headers = headers(header, PayloadType::ENCRYPTED, head, length)?;
+    Ok(Zeroizing::new([&headers[..], &chain.octets].concat()))
 }

@@ -12,24 +12,14 @@ use crate::wire::payload::Chain;
 use crate::wire::private::{ACKNOWLEDGEMENT_KEY_LABEL, ACKNOWLEDGEMENT_KEY_LENGTH};
 use crate::wire::{Header, IkeSpi, Message, WriteError};
 
+pub(crate) use super::Role;
 use super::proposal::Suite;
 use super::protect::{self, Opened};
 use super::reassembly::Reassembly;
 
-/// Which end of the IKE SA.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
-    /// The member.
-    Initiator,
-    /// The key server.
-    Responder,
-}
-
 /// What both ends said in the clear; it stays the same for the life of the IKE SA.
 pub(crate) struct Opening {
-    /// SPIi.
     pub(crate) initiator_spi: IkeSpi,
-    /// SPIr.
     pub(crate) responder_spi: IkeSpi,
     /// Ni, without payload header.
     pub(crate) initiator_nonce: Vec<u8>,
@@ -56,8 +46,8 @@ pub(crate) struct KeySchedule {
     prf: Prf,
     keys: IkeSaKeys,
     next_iv: u64,
-    initiator_fold: Option<Secret>,
-    responder_fold: Option<Secret>,
+    /// What each end sent in IKE_INTERMEDIATE, by [`Role`].
+    folds: [Option<Secret>; 2],
 }
 
 impl KeySchedule {
@@ -79,8 +69,7 @@ impl KeySchedule {
             prf,
             keys,
             next_iv: 1,
-            initiator_fold: None,
-            responder_fold: None,
+            folds: [None, None],
         })
     }
 
@@ -90,17 +79,14 @@ impl KeySchedule {
         Ok(())
     }
 
-    /// The algorithms.
     pub(crate) fn suite(&self) -> Suite {
         self.suite
     }
 
-    /// SPIs and nonces.
     pub(crate) fn opening(&self) -> &Opening {
         &self.opening
     }
 
-    /// The pseudorandom function.
     pub(crate) fn prf(&self) -> Prf {
         self.prf
     }
@@ -194,31 +180,20 @@ impl KeySchedule {
     ) -> Result<(), WriteError> {
         let octets = authenticated_octets(header, flags, chain)?;
         let key = self.proof_key(sender);
-        let fold = match sender {
-            Role::Initiator => &self.initiator_fold,
-            Role::Responder => &self.responder_fold,
-        };
-        let folded = match fold {
-            Some(previous) => self.prf.compute(key, &[previous.as_bytes(), &octets]),
-            None => self.prf.compute(key, &[&octets]),
-        };
-        match sender {
-            Role::Initiator => self.initiator_fold = Some(folded),
-            Role::Responder => self.responder_fold = Some(folded),
-        }
+        let previous = self.folds[sender as usize].as_ref();
+        let previous = previous.map_or(&[][..], Secret::as_bytes);
+        self.folds[sender as usize] = Some(self.prf.compute(key, &[previous, &octets]));
         Ok(())
     }
 
     /// IntAuth (RFC 9242 §3.3): empty without IKE_INTERMEDIATE. `message_id` is that of the first GSA_AUTH or
     /// IKE_AUTH request.
     pub(crate) fn intermediate_authentication(&self, message_id: u32) -> Vec<u8> {
-        let mut octets = Vec::new();
-        if let (Some(initiator), Some(responder)) = (&self.initiator_fold, &self.responder_fold) {
-            octets.extend_from_slice(initiator.as_bytes());
-            octets.extend_from_slice(responder.as_bytes());
-            octets.extend_from_slice(&message_id.to_be_bytes());
-        }
-        octets
+        let [Some(initiator), Some(responder)] = &self.folds else {
+            return Vec::new();
+        };
+        let message_id = message_id.to_be_bytes();
+        [initiator.as_bytes(), responder.as_bytes(), &message_id].concat()
     }
 
     /// GSK_w, the default key wrap key (RFC 9838 §3.1.1).

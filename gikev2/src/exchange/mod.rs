@@ -14,10 +14,31 @@ pub(crate) mod key_schedule;
 #[cfg(test)]
 mod known_answers;
 pub(crate) mod message_id;
-pub(crate) mod nat;
+pub mod nat;
 pub(crate) mod payloads;
 pub(crate) mod policy;
 pub mod proposal;
 pub mod protect;
 pub(crate) mod reassembly;
 pub mod retransmit;
+
+use std::time::Instant;
+
+use crate::Entropy;
+
+/// Which end of an IKE SA.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// The member.
+    Initiator,
+    /// The key server.
+    Responder,
+}
+
+/// What the caller lends for one call.
+pub struct Turn<'a> {
+    /// The time.
+    pub now: Instant,
+    /// The random source.
+    pub entropy: &'a mut dyn Entropy,
+}

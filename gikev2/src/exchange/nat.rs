@@ -6,7 +6,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use crate::crypto::digest::sha1;
-use crate::wire::{IkeSpi, Notify, NotifyType, Payload};
+use crate::wire::{Header, IkeSpi, Notify, NotifyType, Payload};
 
 /// The data of a NAT_DETECTION notification.
 fn digest(initiator: IkeSpi, responder: IkeSpi, address: SocketAddr) -> [u8; 20] {
@@ -25,10 +25,8 @@ pub(crate) fn notifications(
     remote: SocketAddr,
 ) -> [Payload; 2] {
     let notify = |notify_type, address| {
-        Payload::Notify(Notify::new(
-            notify_type,
-            &digest(initiator, responder, address),
-        ))
+        let digest = digest(initiator, responder, address);
+        Payload::Notify(Notify::new(notify_type, &digest))
     };
     [
         notify(NotifyType::NAT_DETECTION_SOURCE_IP, local),
@@ -38,16 +36,16 @@ pub(crate) fn notifications(
 
 /// What NAT detection found.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Found {
+pub struct Found {
     /// The peer is behind a NAT.
-    pub(crate) peer: bool,
+    pub peer: bool,
     /// We are behind a NAT.
-    pub(crate) ourselves: bool,
+    pub ourselves: bool,
 }
 
 impl Found {
     /// Whether there is a NAT anywhere on the way.
-    pub(crate) fn any(self) -> bool {
+    pub fn any(self) -> bool {
         self.peer || self.ourselves
     }
 }
@@ -55,14 +53,13 @@ impl Found {
 /// Compares the notifications of a received IKE_SA_INIT message with the addresses it arrived with. A peer that sent
 /// none does no NAT detection, and nothing is found.
 pub(crate) fn detect(
-    initiator: IkeSpi,
-    responder: IkeSpi,
+    header: &Header,
     local: SocketAddr,
     remote: SocketAddr,
     notifies: &[Notify],
 ) -> Found {
     let matches = |notify_type, address| {
-        let expected = digest(initiator, responder, address);
+        let expected = digest(header.initiator_spi, header.responder_spi, address);
         let mut seen = notifies
             .iter()
             .filter(|notify| notify.notify_type == notify_type)
@@ -78,6 +75,7 @@ pub(crate) fn detect(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::{ExchangeType, Flags, PayloadType};
 
     const INITIATOR: IkeSpi = IkeSpi([1, 2, 3, 4, 5, 6, 7, 8]);
 
@@ -100,7 +98,15 @@ mod tests {
                 _ => None,
             })
             .collect();
-        let seen = |local, remote| detect(INITIATOR, IkeSpi::ZERO, local, remote, &notifies);
+        let header = Header {
+            initiator_spi: INITIATOR,
+            responder_spi: IkeSpi::ZERO,
+            next_payload: PayloadType::NONE,
+            exchange: ExchangeType::IKE_SA_INIT,
+            flags: Flags::INITIATOR,
+            message_id: 0,
+        };
+        let seen = |local, remote| detect(&header, local, remote, &notifies);
         assert_eq!(
             seen(server, member),
             Found {
@@ -122,6 +128,6 @@ mod tests {
                 ourselves: true
             }
         );
-        assert!(!detect(INITIATOR, IkeSpi::ZERO, server, member, &[]).any());
+        assert!(!detect(&header, server, member, &[]).any());
     }
 }

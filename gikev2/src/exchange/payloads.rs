@@ -1,7 +1,8 @@
 //! The payloads of a message by kind. Order is free on receipt; what may appear once must not appear twice.
 
+use crate::wire::private::PrivateUse;
 use crate::wire::{
-    Authentication, Certificate, CertificateRequest, Delete, GroupSecurityAssociation,
+    Authentication, Certificate, Chain, Delete, Field, GroupSecurityAssociation, HashAlgorithmId,
     Identification, KeyDownload, KeyExchange, Nonce, Notify, NotifyType, ParseError, Payload,
     SecurityAssociation, VendorId,
 };
@@ -24,7 +25,6 @@ pub(crate) struct Payloads {
     pub(crate) policy: Option<GroupSecurityAssociation>,
     pub(crate) key_download: Option<KeyDownload>,
     pub(crate) certificates: Vec<Certificate>,
-    pub(crate) certificate_requests: Vec<CertificateRequest>,
     pub(crate) notifies: Vec<Notify>,
     pub(crate) deletes: Vec<Delete>,
     pub(crate) vendor_ids: Vec<VendorId>,
@@ -35,6 +35,11 @@ pub(crate) struct Payloads {
 }
 
 impl Payloads {
+    /// Parses and sorts what a peer with these private-use numbers sent.
+    pub(crate) fn read(chain: &Chain, private: PrivateUse) -> Result<Self, ParseError> {
+        chain.parse_from(private).and_then(Self::sort)
+    }
+
     /// Sorts `payloads`.
     ///
     /// # Errors
@@ -68,16 +73,11 @@ impl Payloads {
                 Payload::KeyDownload(value) => once(&mut sorted.key_download, value, "KD payload")?,
                 Payload::Certificate(value) => {
                     if sorted.certificates.len() == MOST_CERTIFICATES {
-                        let (field, limit) = ("certificates", MOST_CERTIFICATES);
-                        return Err(ParseError::TooMany {
-                            field,
-                            offset: 0,
-                            limit,
-                        });
+                        return Err(Field::at("certificates", 0).too_many(MOST_CERTIFICATES));
                     }
                     sorted.certificates.push(value);
                 }
-                Payload::CertificateRequest(value) => sorted.certificate_requests.push(value),
+                Payload::CertificateRequest(_) => {}
                 Payload::Notify(value) => {
                     if index == 0 && value.notify_type == NotifyType::COOKIE {
                         sorted.cookie = Some(value.data.clone());
@@ -113,6 +113,12 @@ impl Payloads {
             .find(|notify| notify.notify_type.is_error())
     }
 
+    /// Hashes of signatures that the peer can verify (RFC 7427 §4).
+    pub(crate) fn hashes(&self) -> Vec<HashAlgorithmId> {
+        let notify = self.notify(NotifyType::SIGNATURE_HASH_ALGORITHMS);
+        notify.and_then(Notify::hash_algorithms).unwrap_or_default()
+    }
+
     /// Whether the peer announced our private extensions.
     pub(crate) fn is_ours(&self) -> bool {
         self.vendor_ids.iter().any(VendorId::is_ours)
@@ -120,9 +126,5 @@ impl Payloads {
 }
 
 fn once<T>(slot: &mut Option<T>, value: T, field: &'static str) -> Result<(), ParseError> {
-    if slot.is_some() {
-        return Err(ParseError::Duplicate { field, offset: 0 });
-    }
-    *slot = Some(value);
-    Ok(())
+    Field::at(field, 0).set_once(slot, value)
 }

@@ -31,11 +31,9 @@ const PRF: [PrfId; 3] = [
 /// The algorithms of one IKE SA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Suite {
-    /// Encryption.
     pub(crate) encryption: EncryptionId,
     /// Its Key Length attribute.
     pub(crate) key_bits: Option<u16>,
-    /// Pseudorandom function.
     pub(crate) prf: PrfId,
     /// Key exchange method of IKE_SA_INIT.
     pub(crate) method: KeyExchangeMethod,
@@ -233,12 +231,8 @@ fn choose_from(
         additional: choice.additional_method(),
         key_wrap,
     };
-    complete.then(|| {
-        (
-            suite,
-            Proposal::new(proposal.number, ProtocolId::IKE, chosen),
-        )
-    })
+    let answer = Proposal::new(proposal.number, ProtocolId::IKE, chosen);
+    complete.then_some((suite, answer))
 }
 
 /// The suite in a responder's answer, if it is a legal choice from what we offered.
@@ -258,11 +252,7 @@ pub(crate) fn chosen(offered: &[Proposal], answer: &[Proposal]) -> Option<Suite>
     let one = |transform_type: TransformType| {
         let mut found = answer.of_type(transform_type);
         let first = found.next();
-        if found.next().is_some() {
-            None
-        } else {
-            Some(first)
-        }
+        found.next().is_none().then_some(first)
     };
     let encryption = one(TransformType::ENCRYPTION)??;
     let prf = one(TransformType::PSEUDORANDOM_FUNCTION)??;

@@ -8,6 +8,7 @@ use crate::wire::encrypted::ENCRYPTED_OVERHEAD;
 use crate::wire::fragment::{FRAGMENT_MESSAGE_OVERHEAD, FragmentNumber};
 use crate::wire::header::HEADER_LENGTH;
 use crate::wire::payload::Chain;
+use crate::wire::writer::at_most;
 use crate::wire::{Header, Message, Protected, WriteError};
 
 use super::reassembly::{MAXIMUM_FRAGMENTS, Part, Reassembly};
@@ -74,15 +75,8 @@ fn cut(
     room: usize,
 ) -> Result<Vec<Vec<u8>>, WriteError> {
     let total = chain.octets.len().div_ceil(room);
-    let too_long = WriteError::TooLong {
-        field: "fragments",
-        limit: usize::from(MAXIMUM_FRAGMENTS),
-        found: total,
-    };
-    let total = u16::try_from(total)
-        .ok()
-        .filter(|total| *total <= MAXIMUM_FRAGMENTS)
-        .ok_or(too_long)?;
+    at_most("fragments", MAXIMUM_FRAGMENTS.into(), total)?;
+    let total = total as u16;
     (1..=total)
         .zip(chain.octets.chunks(room))
         .map(|(number, part)| {
@@ -123,15 +117,8 @@ pub(crate) fn open(
             if !reassembly.wants(message_id, payload.position) {
                 return Opened::Refused;
             }
-            let Ok(octets) = payload.open(key) else {
+            let Ok(part) = Part::open(message_id, payload, key) else {
                 return Opened::Refused;
-            };
-            let part = Part {
-                message_id,
-                position: payload.position,
-                first: payload.first_inner,
-                flags: payload.flags,
-                octets,
             };
             match reassembly.store(now, part) {
                 Some((chain, flags)) => Opened::Complete(chain, flags),

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use zeroize::Zeroizing;
 
+use crate::crypto::aead::{AeadKey, OpenError};
 use crate::wire::PayloadType;
-use crate::wire::fragment::FragmentNumber;
+use crate::wire::fragment::{EncryptedFragment, FragmentNumber};
 use crate::wire::payload::Chain;
 
 /// Most fragments one message may have. At the smallest fragment size in use this is more than any message of ours.
@@ -23,9 +24,7 @@ pub(crate) const LIFETIME: Duration = Duration::from_secs(20);
 
 /// A verified part of a message.
 pub(crate) struct Part {
-    /// Message ID of the IKE header.
     pub(crate) message_id: u32,
-    /// Which part.
     pub(crate) position: FragmentNumber,
     /// Type of the first inner payload; counts in fragment one only.
     pub(crate) first: PayloadType,
@@ -33,6 +32,23 @@ pub(crate) struct Part {
     pub(crate) flags: u8,
     /// The part of the inner chain.
     pub(crate) octets: Zeroizing<Vec<u8>>,
+}
+
+impl Part {
+    /// Verifies and decrypts a fragment.
+    pub(crate) fn open(
+        message_id: u32,
+        fragment: &EncryptedFragment<'_>,
+        key: &AeadKey,
+    ) -> Result<Self, OpenError> {
+        Ok(Self {
+            message_id,
+            position: fragment.position,
+            first: fragment.first_inner,
+            flags: fragment.flags,
+            octets: fragment.open(key)?,
+        })
+    }
 }
 
 struct FragmentSet {
@@ -87,13 +103,7 @@ impl Reassembly {
     /// Stores a verified part with numbers in range, in place of the one that was there. Parts of another message, or of
     /// another cut, are forgotten.
     pub(crate) fn keep(&mut self, now: Instant, part: Part) {
-        let Part {
-            message_id,
-            position,
-            first,
-            flags,
-            octets,
-        } = part;
+        let (message_id, position) = (part.message_id, part.position);
         let fits = |set: &FragmentSet| set.message_id == message_id && set.total == position.total;
         let known = self.set.take().filter(fits);
         let set = self.set.insert(known.unwrap_or_else(|| FragmentSet {
@@ -106,11 +116,11 @@ impl Reassembly {
             expires: now + LIFETIME,
         }));
         if position.number == 1 {
-            set.first = first;
-            set.flags = flags;
+            set.first = part.first;
+            set.flags = part.flags;
         }
-        set.octets = set.octets.saturating_add(octets.len());
-        if let Some(replaced) = set.chunks.insert(position.number, octets) {
+        set.octets = set.octets.saturating_add(part.octets.len());
+        if let Some(replaced) = set.chunks.insert(position.number, part.octets) {
             set.octets = set.octets.saturating_sub(replaced.len());
         }
         if set.octets > MAXIMUM_OCTETS {
@@ -128,13 +138,8 @@ impl Reassembly {
         for chunk in set.chunks.values() {
             octets.extend_from_slice(chunk);
         }
-        Some((
-            Chain {
-                first: set.first,
-                octets,
-            },
-            set.flags,
-        ))
+        let first = set.first;
+        Some((Chain { first, octets }, set.flags))
     }
 
     /// When the incomplete set must be forgotten.
@@ -154,7 +159,6 @@ impl Reassembly {
         self.set = None;
     }
 
-    /// Octets held.
     pub(crate) fn octets(&self) -> usize {
         self.set.as_ref().map_or(0, |set| set.octets)
     }

@@ -6,7 +6,9 @@
 
 use std::time::{Duration, Instant};
 
+use super::Turn;
 use crate::Entropy;
+use crate::wire::{ExchangeType, Header};
 
 /// How often and how patiently a request is repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +54,7 @@ impl RetransmissionPolicy {
 const FIRST_SMALL: u32 = 2;
 
 /// A request that waits for its answer.
-pub(crate) struct Outstanding {
+pub struct Outstanding {
     datagrams: Vec<Vec<u8>>,
     /// The same message, cut small; empty when it is not.
     small: Vec<Vec<u8>>,
@@ -60,9 +62,22 @@ pub(crate) struct Outstanding {
     deadline: Instant,
 }
 
+/// A request of our own in an IKE SA: one at a time (RFC 7296 §2.3).
+pub(crate) struct Asked {
+    pub(crate) exchange: ExchangeType,
+    pub(crate) message_id: u32,
+    pub(crate) outstanding: Outstanding,
+}
+
+impl Asked {
+    pub(crate) fn is_answered_by(&self, header: &Header) -> bool {
+        (self.exchange, self.message_id) == (header.exchange, header.message_id)
+    }
+}
+
 /// What to do when the waiting time of an outstanding request is over.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Due {
+pub enum Due {
     /// The wait is not over yet.
     NotYet,
     /// Send [`Outstanding::datagrams`] again.
@@ -73,17 +88,16 @@ pub(crate) enum Due {
 
 impl Outstanding {
     /// Starts waiting for the answer to `datagrams`, which are being sent now.
-    pub(crate) fn new(
+    pub fn new(
         datagrams: Vec<Vec<u8>>,
         policy: &RetransmissionPolicy,
-        now: Instant,
-        entropy: &mut dyn Entropy,
+        turn: &mut Turn<'_>,
     ) -> Self {
         Self {
             datagrams,
             small: Vec::new(),
             repetition: 0,
-            deadline: now + policy.wait(0, entropy),
+            deadline: turn.now + policy.wait(0, turn.entropy),
         }
     }
 
@@ -94,7 +108,7 @@ impl Outstanding {
 
     /// The datagrams of the request to send now, without the non-ESP marker. The small ones come first: whoever gets those
     /// answers in their size. Only by the others does a peer recognise a request whose answer changed its keys.
-    pub(crate) fn datagrams(&self) -> Vec<Vec<u8>> {
+    pub fn datagrams(&self) -> Vec<Vec<u8>> {
         let small: &[Vec<u8>] = if self.repetition < FIRST_SMALL {
             &[]
         } else {
@@ -104,12 +118,12 @@ impl Outstanding {
     }
 
     /// When [`Self::handle_timeout`] has something to say.
-    pub(crate) fn deadline(&self) -> Instant {
+    pub fn deadline(&self) -> Instant {
         self.deadline
     }
 
     /// Says what is due at `now` and starts the next wait.
-    pub(crate) fn handle_timeout(
+    pub fn handle_timeout(
         &mut self,
         policy: &RetransmissionPolicy,
         now: Instant,
@@ -155,8 +169,14 @@ mod tests {
             ..RetransmissionPolicy::default()
         };
         let mut entropy = Fixed(1);
-        let mut outstanding =
-            Outstanding::new(vec![vec![1]], &policy, Instant::now(), &mut entropy);
+        let mut outstanding = Outstanding::new(
+            vec![vec![1]],
+            &policy,
+            &mut Turn {
+                now: Instant::now(),
+                entropy: &mut entropy,
+            },
+        );
         let before = outstanding.deadline() - Duration::from_millis(1);
         assert_eq!(
             outstanding.handle_timeout(&policy, before, &mut entropy),

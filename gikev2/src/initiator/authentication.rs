@@ -1,14 +1,14 @@
 //! GSA_AUTH and childless IKE_AUTH from the member's side: prove who we are, and that the key server is one we may
 //! listen to (RFC 9838 §2.3.1, §2.3.3).
 
-use crate::exchange::authentication::{AuthenticationError, Credentials, Proofs, SignedProof};
+use crate::exchange::authentication::{AuthenticationError, Credentials, Proofs, Transcript};
 use crate::exchange::key_schedule::Role;
 use crate::exchange::payloads::Payloads;
 use crate::wire::{
     Authentication, ExchangeType, Identification, Notify, NotifyType, Payload, SecurityAssociation,
 };
 
-use super::registration::{Terms, unwrap_registration};
+use super::registration::unwrap_registration;
 use super::state::{Keyed, Pending, Secured, State};
 use super::{
     Config, Event, Initiator, InitiatorError, Purpose, Refusal, RegistrationParameters, Turn,
@@ -34,7 +34,7 @@ impl Initiator {
                 let (certificates, authentication) = proofs
                     .prove_certificate(Role::Initiator, own, credentials, &keyed.peer.hashes)
                     .map_err(InitiatorError::Authentication)?;
-                payloads.extend(certificates.into_iter().map(Payload::Certificate));
+                payloads.extend(certificates);
                 payloads.push(Payload::CertificateRequest(
                     credentials.certificate_request(),
                 ));
@@ -47,11 +47,8 @@ impl Initiator {
                 if !keyed.schedule.suite().key_wrap {
                     return Err(InitiatorError::NoProposalChosen);
                 }
-                payloads.extend(registration_payloads(
-                    &self.config,
-                    parameters,
-                    keyed.peer.ours,
-                ));
+                let ours = keyed.peer.ours;
+                payloads.extend(registration_payloads(&self.config, parameters, ours));
                 ExchangeType::GSA_AUTH
             }
             Purpose::ChildlessAuthentication => {
@@ -63,14 +60,7 @@ impl Initiator {
                 ExchangeType::IKE_AUTH
             }
         };
-        let fragmentation = keyed.peer.fragmentation;
-        self.send_request(
-            turn,
-            &mut keyed.schedule,
-            fragmentation,
-            exchange,
-            &payloads,
-        )?;
+        self.send_request(turn, &mut keyed, exchange, &payloads)?;
         self.state = State::Authenticating(keyed);
         Ok(())
     }
@@ -79,7 +69,7 @@ impl Initiator {
     pub(super) fn handle_authentication_answer(
         &mut self,
         turn: &mut Turn<'_>,
-        keyed: Box<Keyed>,
+        mut keyed: Box<Keyed>,
         message_id: u32,
         answer: Payloads,
     ) {
@@ -91,17 +81,18 @@ impl Initiator {
                 other => InitiatorError::Notified(other),
             });
         }
-        let identity = match self.authenticate(turn, &keyed, message_id, &answer) {
+        let identity = match self.authenticate(&keyed, message_id, &answer) {
             Ok(identity) => identity,
             Err(error) => {
-                self.denounce(turn, keyed);
+                // It is told once; no answer is awaited (RFC 7296 §2.21.2).
+                let payloads = [Payload::notification(NotifyType::AUTHENTICATION_FAILED)];
+                let _ = self.send_request(turn, &mut keyed, ExchangeType::INFORMATIONAL, &payloads);
                 return self.fail(InitiatorError::Authentication(error));
             }
         };
-        let Keyed { schedule, peer, .. } = *keyed;
+        keyed.transcript = Transcript::default();
         let secured = Box::new(Secured {
-            schedule,
-            peer,
+            keyed: *keyed,
             identity,
             registered: false,
         });
@@ -135,14 +126,8 @@ impl Initiator {
             self.state = State::Established(secured, Pending::Nothing);
             return self.events.push_back(Event::Refused(refusal));
         }
-        let terms = Terms {
-            schedule: &secured.schedule,
-            peer: &secured.identity,
-            private: secured.peer.private(),
-            parameters,
-        };
         let stated = answer.policy.clone();
-        match unwrap_registration(&terms, answer) {
+        match unwrap_registration(&secured, parameters, answer) {
             Ok(registration) => {
                 secured.registered = true;
                 self.state = State::Established(secured, Pending::Nothing);
@@ -163,19 +148,14 @@ impl Initiator {
     /// Checks who the key server is: first whether it may be one at all, then whether it proves it.
     fn authenticate(
         &self,
-        turn: &Turn<'_>,
         keyed: &Keyed,
         message_id: u32,
         answer: &Payloads,
     ) -> Result<Identification, AuthenticationError> {
-        let identity = answer
-            .responder
-            .as_ref()
-            .ok_or(AuthenticationError::Missing)?;
-        let authentication = answer
-            .authentication
-            .as_ref()
-            .ok_or(AuthenticationError::Missing)?;
+        let (Some(identity), Some(authentication)) = (&answer.responder, &answer.authentication)
+        else {
+            return Err(AuthenticationError::Missing);
+        };
         let allowed = &self.config.key_server_identities;
         if !allowed.iter().any(|pattern| pattern.matches(identity)) {
             return Err(AuthenticationError::IdentityNotAllowed);
@@ -189,43 +169,13 @@ impl Initiator {
             (Credentials::PreSharedKey(key), Authentication::SharedKey(mic)) => {
                 proofs.verify_shared_key(Role::Responder, (identity, answer.reserved), key, mic)?;
             }
-            (
-                Credentials::Certificate(credentials),
-                Authentication::Signature {
-                    algorithm_identifier,
-                    signature,
-                },
-            ) => {
-                proofs.verify_certificate(&SignedProof {
-                    prover: Role::Responder,
-                    identity,
-                    reserved: answer.reserved,
-                    certificates: &answer.certificates,
-                    anchors: &credentials.trust_anchors,
-                    unix_time: turn.unix_time,
-                    algorithm_identifier,
-                    signature,
-                })?;
+            (Credentials::Certificate(credentials), Authentication::Signature { .. }) => {
+                let (anchors, unix_time) = (&credentials.trust_anchors, self.unix_time);
+                proofs.verify_certificate(Role::Responder, identity, answer, anchors, unix_time)?;
             }
             (_, other) => return Err(AuthenticationError::Method(other.method())),
         }
         Ok(identity.clone())
-    }
-
-    /// Tells a peer that failed to prove itself, once; no answer is awaited (RFC 7296 §2.21.2).
-    fn denounce(&mut self, turn: &mut Turn<'_>, mut keyed: Box<Keyed>) {
-        let payloads = [Payload::Notify(Notify::empty(
-            NotifyType::AUTHENTICATION_FAILED,
-        ))];
-        let fragmentation = keyed.peer.fragmentation;
-        let exchange = ExchangeType::INFORMATIONAL;
-        let _ = self.send_request(
-            turn,
-            &mut keyed.schedule,
-            fragmentation,
-            exchange,
-            &payloads,
-        );
     }
 }
 
@@ -250,9 +200,9 @@ pub(super) fn registration_payloads(
         payloads.push(Payload::Notify(Notify::group_sender(sender_ids)));
     }
     if parameters.acknowledges && ours {
-        payloads.push(Payload::Notify(Notify::empty(
+        payloads.push(Payload::notification(
             NotifyType::GETVPN_REKEY_ACKNOWLEDGEMENT,
-        )));
+        ));
     }
     if !parameters.used_traffic_keys.is_empty() && ours {
         payloads.push(Payload::Notify(Notify::traffic_keys_used(

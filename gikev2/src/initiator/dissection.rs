@@ -3,7 +3,6 @@
 //! This module does not exist in release builds; no configuration can bring it back.
 
 use super::Initiator;
-use super::state::State;
 use crate::Secret;
 use crate::wire::IkeSpi;
 
@@ -24,11 +23,7 @@ pub struct DissectorKeys {
 impl Initiator {
     /// The keys in force now; `None` before IKE_SA_INIT is answered and after the end. Debug builds only.
     pub fn dissector_keys(&self) -> Option<DissectorKeys> {
-        let schedule = match &self.state {
-            State::Intermediate(keyed, _) | State::Authenticating(keyed) => &keyed.schedule,
-            State::Established(secured, _) => &secured.schedule,
-            State::Opening(_) | State::Closed => return None,
-        };
+        let schedule = &self.state.keyed()?.schedule;
         let [derivation, initiator_encryption, responder_encryption] = schedule.dissection();
         Some(DissectorKeys {
             initiator_spi: self.initiator_spi,

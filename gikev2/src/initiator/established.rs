@@ -10,13 +10,12 @@ use crate::exchange::payloads::Payloads;
 use crate::exchange::protect::{self, Opened};
 use crate::wire::payload::Chain;
 use crate::wire::{
-    Delete, ExchangeType, Identification, Message, Notify, NotifyType, ParseError, Payload,
-    Protected,
+    Delete, ExchangeType, Identification, Message, Notify, NotifyType, Payload, Protected,
 };
 
 use super::authentication::registration_payloads;
 use super::inband;
-use super::state::{Pending, Secured, State};
+use super::state::{Keyed, Pending, State};
 use super::{Event, Initiator, InitiatorError, RegistrationParameters, Turn};
 
 /// Our last answer, for repetitions of its request.
@@ -34,24 +33,13 @@ impl Initiator {
         parameters: RegistrationParameters,
         entropy: &mut dyn Entropy,
     ) -> bool {
-        let Some(ours) = self.idle(|secured| {
-            secured
-                .schedule
-                .suite()
-                .key_wrap
-                .then_some(secured.peer.ours)
-        }) else {
+        let keyed = self.state.keyed();
+        let Some(keyed) = keyed.filter(|keyed| keyed.schedule.suite().key_wrap) else {
             return false;
         };
-        let payloads = registration_payloads(&self.config, &parameters, ours);
+        let payloads = registration_payloads(&self.config, &parameters, keyed.peer.ours);
         let pending = Pending::Register(Box::new(parameters));
-        self.ask(
-            now,
-            ExchangeType::GSA_REGISTRATION,
-            &payloads,
-            pending,
-            entropy,
-        )
+        self.ask(Turn { now, entropy }, pending, &payloads)
     }
 
     /// Leaves `group`: `unacceptable` says that its policy cannot be used here (NO_PROPOSAL_CHOSEN) rather than any
@@ -70,100 +58,53 @@ impl Initiator {
         };
         let payloads = [
             Payload::GroupIdentification(group.clone()),
-            Payload::Notify(Notify::empty(reason)),
+            Payload::notification(reason),
         ];
-        self.ask(
-            now,
-            ExchangeType::GSA_REGISTRATION,
-            &payloads,
-            Pending::Leave,
-            entropy,
-        )
+        self.ask(Turn { now, entropy }, Pending::Leave, &payloads)
     }
 
     /// Asks the key server whether it is alive: [`Event::Failed`] follows when it is not. Answers `false` when
     /// that is not possible now.
     pub fn probe(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
-        self.ask(
-            now,
-            ExchangeType::INFORMATIONAL,
-            &[],
-            Pending::Probe,
-            entropy,
-        )
+        self.ask(Turn { now, entropy }, Pending::Probe, &[])
     }
 
     /// Deletes the IKE SA. Answers `false` when that is not possible now.
     pub fn delete(&mut self, now: Instant, entropy: &mut dyn Entropy) -> bool {
         let payloads = [Payload::Delete(Delete::IkeSa)];
-        self.ask(
-            now,
-            ExchangeType::INFORMATIONAL,
-            &payloads,
-            Pending::Delete,
-            entropy,
-        )
+        self.ask(Turn { now, entropy }, Pending::Delete, &payloads)
     }
 
-    /// Something about the IKE SA when it is up and no request is on its way.
-    fn idle<T>(&self, about: impl FnOnce(&Secured) -> Option<T>) -> Option<T> {
-        match &self.state {
-            State::Established(secured, Pending::Nothing) => about(secured),
-            _ => None,
-        }
-    }
-
-    fn ask(
-        &mut self,
-        now: Instant,
-        exchange: ExchangeType,
-        payloads: &[Payload],
-        pending: Pending,
-        entropy: &mut dyn Entropy,
-    ) -> bool {
-        if self.idle(|_| Some(())).is_none() {
-            return false;
-        }
-        let State::Established(mut secured, _) = std::mem::replace(&mut self.state, State::Closed)
-        else {
-            return false;
+    /// Sends a request, when the IKE SA is up and no other is on its way.
+    fn ask(&mut self, mut turn: Turn<'_>, pending: Pending, payloads: &[Payload]) -> bool {
+        let mut secured = match std::mem::replace(&mut self.state, State::Closed) {
+            State::Established(secured, Pending::Nothing) => secured,
+            other => {
+                self.state = other;
+                return false;
+            }
         };
-        let fragmentation = secured.peer.fragmentation;
-        let mut turn = Turn {
-            now,
-            unix_time: 0,
-            entropy,
+        let exchange = match pending {
+            Pending::Register(_) | Pending::Leave => ExchangeType::GSA_REGISTRATION,
+            Pending::Probe | Pending::Delete | Pending::Nothing => ExchangeType::INFORMATIONAL,
         };
-        let sent = self.send_request(
-            &mut turn,
-            &mut secured.schedule,
-            fragmentation,
-            exchange,
-            payloads,
-        );
-        let pending = if sent.is_ok() {
-            pending
-        } else {
-            Pending::Nothing
-        };
-        self.state = State::Established(secured, pending);
-        sent.is_ok()
+        let sent = self
+            .send_request(&mut turn, &mut secured.keyed, exchange, payloads)
+            .is_ok();
+        self.state = State::Established(secured, if sent { pending } else { Pending::Nothing });
+        sent
     }
 
     /// Takes in the answer to the request that is on its way.
     pub(super) fn handle_answer(&mut self, turn: &mut Turn<'_>, message: &Message<'_>) {
-        if !self.is_expected(message) {
+        let header = message.header;
+        let asked = self.outstanding.as_ref();
+        if !asked.is_some_and(|asked| asked.is_answered_by(&header)) {
             return;
         }
-        let header = message.header;
-        let (schedule, peer) = match &self.state {
-            State::Intermediate(keyed, _) | State::Authenticating(keyed) => {
-                (&keyed.schedule, &keyed.peer)
-            }
-            State::Established(secured, _) => (&secured.schedule, &secured.peer),
-            State::Opening(_) | State::Closed => return,
+        let Some(Keyed { schedule, peer, .. }) = self.state.keyed() else {
+            return;
         };
-        let private = peer.private();
         if matches!(message.protected, Some(Protected::Fragment(_))) && !peer.fragmentation {
             return;
         }
@@ -172,7 +113,7 @@ impl Initiator {
             return;
         };
         self.outstanding = None;
-        let answer = match chain.parse_from(private).and_then(Payloads::sort) {
+        let answer = match Payloads::read(&chain, peer.private()) {
             Ok(answer) => Payloads {
                 reserved: chain.reserved_of(crate::wire::PayloadType::IDENTIFICATION_RESPONDER),
                 ..answer
@@ -181,14 +122,15 @@ impl Initiator {
         };
         match std::mem::replace(&mut self.state, State::Closed) {
             State::Intermediate(mut keyed, key_exchange) => {
-                if keyed
-                    .schedule
-                    .fold(Role::Responder, &header, flags, &chain)
-                    .is_err()
-                {
-                    return self.fail(InitiatorError::PayloadSet("IKE_INTERMEDIATE is too long"));
+                let folded = keyed.schedule.fold(Role::Responder, &header, flags, &chain);
+                let next = folded
+                    .map_err(|_| InitiatorError::PayloadSet("IKE_INTERMEDIATE is too long"))
+                    .and_then(|()| {
+                        self.handle_intermediate_answer(turn, keyed, &key_exchange, &answer)
+                    });
+                if let Err(error) = next {
+                    self.fail(error);
                 }
-                self.handle_intermediate_answer(turn, keyed, &key_exchange, &answer);
             }
             State::Authenticating(keyed) => {
                 self.handle_authentication_answer(turn, keyed, header.message_id, answer);
@@ -235,21 +177,18 @@ impl Initiator {
         let State::Established(secured, _) = &self.state else {
             return;
         };
+        let Keyed { schedule, peer, .. } = &secured.keyed;
         let whole = matches!(message.protected, Some(Protected::Whole(_)));
         let allowed = match header.exchange {
             // These are short; a fragmented one is none of ours.
             ExchangeType::INFORMATIONAL | ExchangeType::CREATE_CHILD_SA => whole,
-            ExchangeType::GSA_INBAND_REKEY => {
-                secured.registered && (whole || secured.peer.fragmentation)
-            }
+            ExchangeType::GSA_INBAND_REKEY => secured.registered && (whole || peer.fragmentation),
             _ => false,
         };
         if !allowed {
             return;
         }
-        let opened = secured
-            .schedule
-            .open(turn.now, message, &mut self.request_reassembly);
+        let opened = schedule.open(turn.now, message, &mut self.request_reassembly);
         if matches!(opened, Opened::Complete(..) | Opened::Incomplete)
             && protect::asks_for_answer(message)
         {
@@ -259,13 +198,10 @@ impl Initiator {
             return;
         };
         self.window.advance();
-        let request = chain
-            .parse_from(secured.peer.private())
-            .and_then(Payloads::sort);
-        let request = match request {
+        let request = match Payloads::read(&chain, peer.private()) {
             Ok(request) if header.exchange == ExchangeType::GSA_INBAND_REKEY => {
                 let stated = request.policy.clone();
-                let event = match inband::read(&secured.schedule, header.message_id, request) {
+                let event = match inband::read(schedule, header.message_id, request) {
                     Ok(rekey) => Event::Rekeyed(Box::new(rekey)),
                     Err(rule) => {
                         self.refused_policy = stated;
@@ -281,16 +217,9 @@ impl Initiator {
             .as_ref()
             .is_ok_and(|request| request.deletes.contains(&Delete::IkeSa));
         let answer: Vec<Payload> = match request {
-            Err(ParseError::UnsupportedCriticalPayload { payload_type }) => {
-                vec![Payload::Notify(Notify::unsupported_critical_payload(
-                    payload_type,
-                ))]
-            }
-            Err(_) => vec![Payload::Notify(Notify::empty(NotifyType::INVALID_SYNTAX))],
+            Err(error) => vec![Payload::Notify(Notify::malformed(error))],
             Ok(_) if header.exchange == ExchangeType::CREATE_CHILD_SA => {
-                vec![Payload::Notify(Notify::empty(
-                    NotifyType::NO_ADDITIONAL_SAS,
-                ))]
+                vec![Payload::notification(NotifyType::NO_ADDITIONAL_SAS)]
             }
             Ok(_) => Vec::new(),
         };
@@ -308,7 +237,7 @@ impl Initiator {
         let Ok(chain) = Chain::write(payloads) else {
             return;
         };
-        let Ok(datagrams) = secured.schedule.seal(&header, &chain, None) else {
+        let Ok(datagrams) = secured.keyed.schedule.seal(&header, &chain, None) else {
             return;
         };
         self.answered = Some(Answered {

@@ -6,7 +6,6 @@ use crate::exchange::key_schedule::KeySchedule;
 use crate::exchange::payloads::Payloads;
 use crate::exchange::policy::{self, Carrier};
 
-use super::InitiatorError;
 use super::registration::rekey_key;
 
 /// Reads the payloads of a GSA_INBAND_REKEY.
@@ -42,11 +41,7 @@ pub(super) fn read(
         .key_wrap_key()
         .map_err(|_| "keys cannot be derived")?;
     rekey.data = download::data_keys(&gsa, &keys, &default_key)?;
-    let (found, _) = rekey_key(&gsa, &keys, &default_key).map_err(|error| match error {
-        InitiatorError::Keys(rule) => rule,
-        _ => "the Rekey SA's key cannot be used",
-    })?;
-    rekey.rekey = found;
+    rekey.rekey = rekey_key(&gsa, &keys, &default_key)?.0;
     rekey.gsa = Some(gsa);
     Ok(rekey)
 }

@@ -26,11 +26,12 @@ pub use dissection::DissectorKeys;
 pub use error::InitiatorError;
 pub use event::Event;
 
+use crate::exchange::Turn;
 use crate::exchange::datagram::{NAT_TRAVERSAL_PORT, with_marker, without_marker};
-use crate::exchange::key_schedule::{KeySchedule, Role};
+use crate::exchange::key_schedule::Role;
 use crate::exchange::message_id::{ReceiveWindow, SendCounter};
 use crate::exchange::reassembly::Reassembly;
-use crate::exchange::retransmit::{Due, Outstanding};
+use crate::exchange::retransmit::{Asked, Due, Outstanding};
 use crate::wire::payload::Chain;
 use crate::wire::{
     ExchangeType, Flags, GroupSecurityAssociation, Header, IkeSpi, Message, Payload, PayloadType,
@@ -38,7 +39,7 @@ use crate::wire::{
 use crate::{Entropy, Transmit};
 
 use established::Answered;
-use state::{Pending, State};
+use state::{Keyed, Pending, State};
 
 /// One registration attempt, and the IKE SA that comes of it.
 pub struct Initiator {
@@ -48,7 +49,7 @@ pub struct Initiator {
     initiator_spi: IkeSpi,
     responder_spi: IkeSpi,
     state: State,
-    outstanding: Option<Sent>,
+    outstanding: Option<Asked>,
     own_requests: SendCounter,
     window: ReceiveWindow,
     answered: Option<Answered>,
@@ -60,20 +61,8 @@ pub struct Initiator {
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
     refused_policy: Option<GroupSecurityAssociation>,
-}
-
-/// The request that waits for its answer.
-struct Sent {
-    exchange: ExchangeType,
-    message_id: u32,
-    outstanding: Outstanding,
-}
-
-/// What the caller lends for one call.
-struct Turn<'a> {
-    now: Instant,
+    /// The wall clock in seconds when the last datagram came.
     unix_time: u64,
-    entropy: &'a mut dyn Entropy,
 }
 
 impl Initiator {
@@ -108,12 +97,9 @@ impl Initiator {
             transmits: VecDeque::new(),
             events: VecDeque::new(),
             refused_policy: None,
-        };
-        if let Err(error) = initiator.start(&mut Turn {
-            now,
             unix_time: 0,
-            entropy,
-        }) {
+        };
+        if let Err(error) = initiator.start(&mut Turn { now, entropy }) {
             initiator.fail(error);
         }
         initiator
@@ -150,11 +136,8 @@ impl Initiator {
         {
             return;
         }
-        let mut turn = Turn {
-            now,
-            unix_time,
-            entropy,
-        };
+        self.unix_time = unix_time;
+        let mut turn = Turn { now, entropy };
         if matches!(self.state, State::Opening(_)) {
             if header.exchange == ExchangeType::IKE_SA_INIT
                 && header.flags.is_response()
@@ -199,7 +182,10 @@ impl Initiator {
                 let datagrams = sent.outstanding.datagrams();
                 self.transmit(datagrams);
             }
-            Due::GiveUp => self.give_up(),
+            Due::GiveUp => {
+                let exchange = sent.exchange;
+                self.give_up(exchange);
+            }
         }
     }
 
@@ -237,11 +223,7 @@ impl Initiator {
     }
 
     /// Nobody answers any more.
-    fn give_up(&mut self) {
-        let exchange = self
-            .outstanding
-            .as_ref()
-            .map_or(ExchangeType::INFORMATIONAL, |sent| sent.exchange);
+    fn give_up(&mut self, exchange: ExchangeType) {
         match &mut self.state {
             State::Opening(opening) => {
                 let error = opening.hint.take();
@@ -285,14 +267,9 @@ impl Initiator {
         datagrams: Vec<Vec<u8>>,
         small: Vec<Vec<u8>>,
     ) {
-        let outstanding = Outstanding::new(
-            datagrams.clone(),
-            &self.config.retransmission,
-            turn.now,
-            turn.entropy,
-        )
-        .or_small(small);
-        self.outstanding = Some(Sent {
+        let policy = &self.config.retransmission;
+        let outstanding = Outstanding::new(datagrams.clone(), policy, turn).or_small(small);
+        self.outstanding = Some(Asked {
             exchange,
             message_id,
             outstanding,
@@ -300,15 +277,15 @@ impl Initiator {
         self.transmit(datagrams);
     }
 
-    /// Seals a request under the keys of `schedule` and sends it.
+    /// Seals a request under the keys of `keyed` and sends it.
     fn send_request(
         &mut self,
         turn: &mut Turn<'_>,
-        schedule: &mut KeySchedule,
-        fragmentation: bool,
+        keyed: &mut Keyed,
         exchange: ExchangeType,
         payloads: &[Payload],
     ) -> Result<(), InitiatorError> {
+        let (schedule, fragmentation) = (&mut keyed.schedule, keyed.peer.fragmentation);
         let unusable = |_| InitiatorError::Configuration("a request does not fit its format");
         let message_id = self
             .own_requests
@@ -344,13 +321,6 @@ impl Initiator {
             flags: Flags::new(true, response),
             message_id,
         }
-    }
-
-    /// Whether `message` answers the request that is on its way.
-    fn is_expected(&self, message: &Message<'_>) -> bool {
-        self.outstanding.as_ref().is_some_and(|sent| {
-            sent.exchange == message.header.exchange && sent.message_id == message.header.message_id
-        })
     }
 }
 

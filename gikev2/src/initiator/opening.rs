@@ -12,8 +12,8 @@ use crate::exchange::proposal;
 use crate::wire::message::write_clear;
 use crate::wire::nonce::NONCE_LENGTH;
 use crate::wire::{
-    ExchangeType, IkeSpi, KeyExchange, KeyExchangeMethod, Message, Nonce, Notify, NotifyType,
-    Payload, SecurityAssociation, VendorId,
+    ExchangeType, Header, IkeSpi, KeyExchange, KeyExchangeMethod, Message, Nonce, Notify,
+    NotifyType, Payload, SecurityAssociation, VendorId,
 };
 
 use super::state::{Keyed, Opening, Peer, State};
@@ -31,9 +31,7 @@ impl Initiator {
             .ok_or(InitiatorError::Configuration("no proposal to offer"))?
             .key_exchange
             .method();
-        let key_exchange = PendingKeyExchange::new(first, turn.entropy).map_err(|_| {
-            InitiatorError::Configuration("the key exchange method is not available")
-        })?;
+        let key_exchange = begin_key_exchange(first, turn)?;
         let mut nonce = vec![0; NONCE_LENGTH];
         turn.entropy.fill(&mut nonce);
         let childless = matches!(self.config.purpose, Purpose::ChildlessAuthentication);
@@ -74,14 +72,14 @@ impl Initiator {
             self.local,
             self.remote,
         ));
-        let fragmentation = self
-            .config
-            .fragmentation
-            .then_some(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED);
-        let supported = [NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED];
-        for notify_type in fragmentation.into_iter().chain(supported) {
-            payloads.push(Payload::Notify(Notify::empty(notify_type)));
+        if self.config.fragmentation {
+            payloads.push(Payload::notification(
+                NotifyType::IKEV2_FRAGMENTATION_SUPPORTED,
+            ));
         }
+        payloads.push(Payload::notification(
+            NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED,
+        ));
         payloads.push(Payload::Notify(Notify::signature_hash_algorithms(
             &authentication::VERIFIABLE_HASHES,
         )));
@@ -93,13 +91,7 @@ impl Initiator {
             .map_err(|_| InitiatorError::Configuration("the request does not fit its format"))?;
         opening.request = request.clone();
         self.state = State::Opening(Box::new(opening));
-        self.send(
-            turn,
-            ExchangeType::IKE_SA_INIT,
-            0,
-            vec![request],
-            Vec::new(),
-        );
+        self.send(turn, header.exchange, 0, vec![request], Vec::new());
         Ok(())
     }
 
@@ -138,27 +130,18 @@ impl Initiator {
             });
         }
         if let Some(notify) = answer.notify(NotifyType::INVALID_KE_PAYLOAD) {
-            let wanted = notify
-                .data
-                .as_slice()
-                .try_into()
-                .map(|data| KeyExchangeMethod(u16::from_be_bytes(data)));
+            let wanted = notify.data.as_slice().try_into();
+            let wanted = wanted.map(|data| KeyExchangeMethod(u16::from_be_bytes(data)));
             let offered = |method: &KeyExchangeMethod| {
+                let mut proposals = self.config.proposals.iter();
                 *method != opening.key_exchange.method()
-                    && self
-                        .config
-                        .proposals
-                        .iter()
-                        .any(|proposal| proposal.key_exchange.method() == *method)
+                    && proposals.any(|proposal| proposal.key_exchange.method() == *method)
             };
             let Some(method) = wanted.ok().filter(offered) else {
                 return stay(self, opening);
             };
             return self.retry(turn, opening, |opening, turn| {
-                opening.key_exchange =
-                    PendingKeyExchange::new(method, turn.entropy).map_err(|_| {
-                        InitiatorError::Configuration("the key exchange method is not available")
-                    })?;
+                opening.key_exchange = begin_key_exchange(method, turn)?;
                 Ok(())
             });
         }
@@ -170,25 +153,12 @@ impl Initiator {
             });
             return stay(self, opening);
         }
-        let Some((keyed, additional)) = agree(
-            &opening,
-            &self.config,
-            &answer,
-            header.initiator_spi,
-            header.responder_spi,
-            octets,
-        ) else {
+        let Some(keyed) = agree(&opening, &self.config, &answer, &header, octets) else {
             return stay(self, opening);
         };
         self.responder_spi = header.responder_spi;
         self.outstanding = None;
-        let found = nat::detect(
-            header.initiator_spi,
-            header.responder_spi,
-            local,
-            remote,
-            &answer.notifies,
-        );
+        let found = nat::detect(&header, local, remote, &answer.notifies);
         let moves = match self.config.nat_traversal {
             NatTraversal::Auto => found.any(),
             NatTraversal::Required => true,
@@ -198,7 +168,7 @@ impl Initiator {
             self.local.set_port(NAT_TRAVERSAL_PORT);
             self.remote.set_port(NAT_TRAVERSAL_PORT);
         }
-        let next = match additional {
+        let next = match keyed.schedule.suite().additional {
             Some(method) => self.send_intermediate(turn, keyed, method),
             None => self.send_authentication(turn, keyed),
         };
@@ -232,20 +202,10 @@ impl Initiator {
         mut keyed: Box<Keyed>,
         method: KeyExchangeMethod,
     ) -> Result<(), InitiatorError> {
-        let key_exchange = PendingKeyExchange::new(method, turn.entropy).map_err(|_| {
-            InitiatorError::Configuration("the key exchange method is not available")
-        })?;
+        let key_exchange = begin_key_exchange(method, turn)?;
         let data = key_exchange.public_value().to_vec();
         let payloads = [Payload::KeyExchange(KeyExchange { method, data })];
-        let fragmentation = keyed.peer.fragmentation;
-        let exchange = ExchangeType::IKE_INTERMEDIATE;
-        self.send_request(
-            turn,
-            &mut keyed.schedule,
-            fragmentation,
-            exchange,
-            &payloads,
-        )?;
+        self.send_request(turn, &mut keyed, ExchangeType::IKE_INTERMEDIATE, &payloads)?;
         self.state = State::Intermediate(keyed, Box::new(key_exchange));
         Ok(())
     }
@@ -257,48 +217,44 @@ impl Initiator {
         mut keyed: Box<Keyed>,
         key_exchange: &PendingKeyExchange,
         answer: &Payloads,
-    ) {
-        let theirs = answer
-            .key_exchange
-            .as_ref()
-            .filter(|theirs| theirs.method == key_exchange.method());
-        let result = match (answer.error(), theirs) {
-            (Some(notify), _) => Err(InitiatorError::Notified(notify.notify_type)),
-            (None, None) => Err(InitiatorError::PayloadSet(
-                "IKE_INTERMEDIATE without the expected KE",
-            )),
-            (None, Some(theirs)) => key_exchange
-                .finish(&theirs.data)
-                .map_err(|_| InitiatorError::PayloadSet("key exchange data are not valid"))
-                .and_then(|shared| {
-                    keyed
-                        .schedule
-                        .mix(&shared)
-                        .map_err(|_| InitiatorError::Keys("keys cannot be derived"))
-                })
-                .and_then(|()| self.send_authentication(turn, keyed)),
-        };
-        if let Err(error) = result {
-            self.fail(error);
+    ) -> Result<(), InitiatorError> {
+        if let Some(notify) = answer.error() {
+            return Err(InitiatorError::Notified(notify.notify_type));
         }
+        let missing = InitiatorError::PayloadSet("IKE_INTERMEDIATE without the expected KE");
+        let theirs = answer.key_exchange.as_ref();
+        let theirs = theirs.filter(|theirs| theirs.method == key_exchange.method());
+        let shared = key_exchange
+            .finish(&theirs.ok_or(missing)?.data)
+            .map_err(|_| InitiatorError::PayloadSet("key exchange data are not valid"))?;
+        let mixed = keyed.schedule.mix(&shared);
+        mixed.map_err(|_| InitiatorError::Keys("keys cannot be derived"))?;
+        self.send_authentication(turn, keyed)
     }
 }
 
-/// The keys that follow from an acceptable answer, and the additional method still to run. `None` when the answer
-/// is not a legal one for our request; it is ignored then, because anybody on the path can make up such an answer.
+fn begin_key_exchange(
+    method: KeyExchangeMethod,
+    turn: &mut Turn<'_>,
+) -> Result<PendingKeyExchange, InitiatorError> {
+    PendingKeyExchange::new(method, turn.entropy)
+        .map_err(|_| InitiatorError::Configuration("the key exchange method is not available"))
+}
+
+/// The keys that follow from an acceptable answer. `None` when the answer is not a legal one for our request; it is ignored
+/// then, because anybody on the path can make up such an answer.
 fn agree(
     opening: &Opening,
     config: &Config,
     answer: &Payloads,
-    initiator_spi: IkeSpi,
-    responder_spi: IkeSpi,
+    header: &Header,
     octets: &[u8],
-) -> Option<(Box<Keyed>, Option<KeyExchangeMethod>)> {
+) -> Option<Box<Keyed>> {
     let offered = answer.security_association.as_ref()?;
     let theirs = answer.key_exchange.as_ref()?;
     let nonce = answer.nonce.as_ref()?;
     let suite = proposal::chosen(&opening.offer, &offered.proposals)?;
-    if responder_spi.is_zero()
+    if header.responder_spi.is_zero()
         || suite.method != opening.key_exchange.method()
         || theirs.method != suite.method
     {
@@ -310,8 +266,8 @@ fn agree(
     }
     let shared = opening.key_exchange.finish(&theirs.data).ok()?;
     let spis = key_schedule::Opening {
-        initiator_spi,
-        responder_spi,
+        initiator_spi: header.initiator_spi,
+        responder_spi: header.responder_spi,
         initiator_nonce: opening.nonce.clone(),
         responder_nonce: nonce.0.clone(),
     };
@@ -321,21 +277,15 @@ fn agree(
             && answer.has_notify(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED),
         ours: config.private_extensions && answer.is_ours(),
         childless: answer.has_notify(NotifyType::CHILDLESS_IKEV2_SUPPORTED),
-        hashes: answer
-            .notify(NotifyType::SIGNATURE_HASH_ALGORITHMS)
-            .and_then(Notify::hash_algorithms)
-            .unwrap_or_default(),
+        hashes: answer.hashes(),
     };
     let transcript = Transcript {
         request: opening.request.clone(),
         response: octets.to_vec(),
     };
-    Some((
-        Box::new(Keyed {
-            schedule,
-            transcript,
-            peer,
-        }),
-        suite.additional,
-    ))
+    Some(Box::new(Keyed {
+        schedule,
+        transcript,
+        peer,
+    }))
 }

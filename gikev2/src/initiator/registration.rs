@@ -2,39 +2,28 @@
 //! anything is handed over.
 
 use crate::Secret;
-use crate::exchange::download;
-use crate::exchange::key_schedule::KeySchedule;
+use crate::exchange::download::{self, Mismatch};
 use crate::exchange::payloads::Payloads;
 use crate::exchange::policy::{self, Carrier};
 use crate::keys::tree::WorkingKeyPath;
-use crate::wire::private::PrivateUse;
-use crate::wire::{GroupSecurityAssociation, Identification, KeyDownload, NotifyType, RekeySpi};
+use crate::wire::{GroupSecurityAssociation, KeyDownload, NotifyType, RekeySpi};
 
+use super::state::{Keyed, Secured};
 use super::{InitiatorError, Registration, RegistrationParameters};
 
 /// Most Sender-IDs accepted, whatever was asked for.
 const MOST_SENDER_IDS: usize = 64;
 
-/// What a registration is checked against.
-pub(super) struct Terms<'a> {
-    /// Keys of the IKE SA.
-    pub(super) schedule: &'a KeySchedule,
-    /// The key server's identity.
-    pub(super) peer: &'a Identification,
-    /// What its private-use numbers mean.
-    pub(super) private: PrivateUse,
-    /// What was asked for.
-    pub(super) parameters: &'a RegistrationParameters,
-}
-
 /// The registration in an authenticated answer.
 pub(super) fn unwrap_registration(
-    terms: &Terms<'_>,
+    secured: &Secured,
+    parameters: &RegistrationParameters,
     answer: Payloads,
 ) -> Result<Registration, InitiatorError> {
+    let Keyed { schedule, peer, .. } = &secured.keyed;
     let registration_id = answer
         .notify(NotifyType::GETVPN_REGISTRATION_ID)
-        .filter(|_| terms.private == PrivateUse::Ours)
+        .filter(|_| peer.ours)
         .and_then(|notify| notify.data_u64());
     let gsa = answer.policy.ok_or(InitiatorError::PayloadSet("no GSA"))?;
     let download = answer
@@ -42,16 +31,17 @@ pub(super) fn unwrap_registration(
         .ok_or(InitiatorError::PayloadSet("no KD"))?;
     policy::check(&gsa, &answer.notifies, Carrier::Registration).map_err(InitiatorError::Keys)?;
     let underivable = |_| InitiatorError::Keys("keys cannot be derived");
-    let default_key = terms.schedule.key_wrap_key().map_err(underivable)?;
+    let default_key = schedule.key_wrap_key().map_err(underivable)?;
     let data = download::data_keys(&gsa, &download, &default_key).map_err(InitiatorError::Keys)?;
-    let (rekey, working_key_path) = rekey_key(&gsa, &download, &default_key)?;
+    let (rekey, working_key_path) =
+        rekey_key(&gsa, &download, &default_key).map_err(InitiatorError::Keys)?;
     let (auth_key, sender_ids) = match download.member() {
         Some(bag) => (bag.auth_key.clone(), bag.sender_ids.clone()),
         None => (None, Vec::new()),
     };
-    check_sender_ids(&gsa, terms.parameters, &sender_ids)?;
+    check_sender_ids(&gsa, parameters, &sender_ids).map_err(InitiatorError::Keys)?;
     Ok(Registration {
-        group: terms.parameters.group.clone(),
+        group: parameters.group.clone(),
         gsa,
         rekey,
         data,
@@ -59,11 +49,10 @@ pub(super) fn unwrap_registration(
         auth_key,
         sender_ids,
         registration_id,
-        private: terms.private,
-        acknowledgement_key: terms.schedule.acknowledgement_key().map_err(underivable)?,
-        peer: terms.peer.clone(),
-        proposal: terms
-            .schedule
+        private: peer.private(),
+        acknowledgement_key: schedule.acknowledgement_key().map_err(underivable)?,
+        peer: secured.identity.clone(),
+        proposal: schedule
             .suite()
             .proposal()
             .ok_or(InitiatorError::PayloadSet("no proposal of ours"))?,
@@ -75,33 +64,23 @@ pub(super) fn rekey_key(
     gsa: &GroupSecurityAssociation,
     download: &KeyDownload,
     default_key: &Secret,
-) -> Result<(Option<(RekeySpi, Secret)>, WorkingKeyPath), InitiatorError> {
+) -> Result<(Option<(RekeySpi, Secret)>, WorkingKeyPath), Mismatch> {
     let (policy, bag) = match (gsa.rekey(), download.rekey()) {
         (None, None) => return Ok((None, WorkingKeyPath::default())),
         (Some(policy), Some(bag)) if policy.spi == bag.spi => (policy, bag),
         _ => {
-            return Err(InitiatorError::Keys(
-                "a Rekey SA needs one policy and one key bag",
-            ));
+            return Err("a Rekey SA needs one policy and one key bag");
         }
     };
     if bag.sa_keys.len() != 1 {
-        return Err(InitiatorError::Keys(
-            "a registration has exactly one key for the Rekey SA",
-        ));
+        return Err("a registration has exactly one key for the Rekey SA");
     }
-    let wrap_keys = download
-        .member()
-        .map(|bag| bag.wrap_keys.as_slice())
-        .unwrap_or_default();
     let found = WorkingKeyPath::default()
-        .follow(default_key, &bag.sa_keys, wrap_keys)
-        .map_err(|_| InitiatorError::Keys("the Rekey SA's key cannot be unwrapped"))?;
-    download::rekey_keys(policy, &found.key).map_err(InitiatorError::Keys)?;
-    Ok((
-        Some((policy.spi, found.key)),
-        found.path.unwrap_or_default(),
-    ))
+        .follow(default_key, &bag.sa_keys, download.wrap_keys())
+        .map_err(|_| "the Rekey SA's key cannot be unwrapped")?;
+    download::rekey_keys(policy, &found.key)?;
+    let path = found.path.unwrap_or_default();
+    Ok((Some((policy.spi, found.key)), path))
 }
 
 /// Sender-IDs fit the announced width, differ, and are no more than asked for (RFC 9838 §2.5.2).
@@ -109,7 +88,7 @@ fn check_sender_ids(
     gsa: &GroupSecurityAssociation,
     parameters: &RegistrationParameters,
     sender_ids: &[u32],
-) -> Result<(), InitiatorError> {
+) -> Result<(), Mismatch> {
     if sender_ids.is_empty() {
         return Ok(());
     }
@@ -117,7 +96,7 @@ fn check_sender_ids(
         usize::try_from(wanted.max(1)).unwrap_or(usize::MAX)
     });
     if sender_ids.len() > wanted.min(MOST_SENDER_IDS) {
-        return Err(InitiatorError::Keys("more Sender-IDs than asked for"));
+        return Err("more Sender-IDs than asked for");
     }
     let bits = gsa
         .group_wide
@@ -125,19 +104,19 @@ fn check_sender_ids(
         .and_then(|policy| policy.sender_id_bits)
         .unwrap_or(0);
     if !(1..=32).contains(&bits) {
-        return Err(InitiatorError::Keys("Sender-IDs without a width"));
+        return Err("Sender-IDs without a width");
     }
     if sender_ids
         .iter()
         .any(|sender_id| u64::from(*sender_id) >> bits != 0)
     {
-        return Err(InitiatorError::Keys("a Sender-ID is too wide"));
+        return Err("a Sender-ID is too wide");
     }
     let mut different = sender_ids.to_vec();
     different.sort_unstable();
     different.dedup();
     if different.len() != sender_ids.len() {
-        return Err(InitiatorError::Keys("a Sender-ID is given twice"));
+        return Err("a Sender-ID is given twice");
     }
     Ok(())
 }

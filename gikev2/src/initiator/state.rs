@@ -18,8 +18,18 @@ pub(super) enum State {
     Authenticating(Box<Keyed>),
     /// The IKE SA is up.
     Established(Box<Secured>, Pending),
-    /// Over.
     Closed,
+}
+
+impl State {
+    /// The IKE SA, while it has keys.
+    pub(super) fn keyed(&self) -> Option<&Keyed> {
+        match self {
+            Self::Intermediate(keyed, _) | Self::Authenticating(keyed) => Some(keyed),
+            Self::Established(secured, _) => Some(&secured.keyed),
+            Self::Opening(_) | Self::Closed => None,
+        }
+    }
 }
 
 /// What IKE_SA_INIT needs until it is answered.
@@ -40,18 +50,17 @@ pub(super) struct Opening {
     pub(super) request: Vec<u8>,
 }
 
-/// An IKE SA with keys, the key server not authenticated yet.
+/// An IKE SA with keys.
 pub(super) struct Keyed {
     pub(super) schedule: KeySchedule,
+    /// Empty once authentication has used it.
     pub(super) transcript: Transcript,
     pub(super) peer: Peer,
 }
 
 /// An IKE SA whose key server is authenticated.
 pub(super) struct Secured {
-    pub(super) schedule: KeySchedule,
-    pub(super) peer: Peer,
-    /// Its identity.
+    pub(super) keyed: Keyed,
     pub(super) identity: crate::wire::Identification,
     /// Whether we are in a group by a registration over this IKE SA.
     pub(super) registered: bool,
@@ -78,7 +87,6 @@ impl Peer {
 
 /// The request that is on its way in an IKE SA that is up.
 pub(super) enum Pending {
-    /// None.
     Nothing,
     /// GSA_REGISTRATION to join.
     Register(Box<RegistrationParameters>),

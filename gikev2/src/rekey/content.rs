@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use crate::Secret;
 use crate::crypto::public_key::PublicKey;
 use crate::exchange::delivery::{Deletes, InbandRekey, Registration, read_deletes};
-use crate::exchange::download;
+use crate::exchange::download::{self, Mismatch};
 use crate::exchange::payloads::Payloads;
 use crate::exchange::policy::{self, Carrier};
 use crate::keys::tree::WorkingKeyPath;
@@ -23,6 +23,7 @@ use super::rekey_sa::RekeySa;
 const LONGEST_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// Everything a message changes.
+#[derive(Default)]
 pub(super) struct Content {
     pub(super) gsa: Option<GroupSecurityAssociation>,
     pub(super) data: Vec<(Spi, Secret)>,
@@ -40,42 +41,33 @@ pub(super) struct Content {
 pub(super) fn registered_rekey_sa(
     now: Instant,
     registration: &Registration,
-) -> Result<Option<RekeySa>, RekeyError> {
+) -> Result<Option<RekeySa>, Mismatch> {
     let Some(policy) = registration.gsa.rekey() else {
         return Ok(None);
     };
     let (spi, material) = registration
         .rekey
         .as_ref()
-        .ok_or(RekeyError::Setup("no key for the Rekey SA"))?;
+        .ok_or("no key for the Rekey SA")?;
     if *spi != policy.spi {
-        return Err(RekeyError::Setup("the key is for another Rekey SA"));
+        return Err("the key is for another Rekey SA");
     }
     let method = policy
         .transform(TransformType::GROUP_CONTROLLER_AUTHENTICATION)
         .filter(|method| method.id == GroupControllerAuthenticationId::DIGITAL_SIGNATURE.0)
-        .ok_or(RekeyError::Setup("rekeys are not signed"))?;
+        .ok_or("rekeys are not signed")?;
     let algorithm = method
         .signature_algorithm()
-        .ok_or(RekeyError::Setup("no signature algorithm"))?;
-    let auth_key = registration
-        .auth_key
-        .as_deref()
-        .ok_or(RekeyError::Setup("no AUTH_KEY"))?;
-    let auth_key = fitting_key(auth_key, algorithm)
-        .ok_or(RekeyError::Setup("AUTH_KEY does not fit the algorithm"))?;
-    let keys = download::rekey_keys(policy, material).map_err(RekeyError::Setup)?;
-    let expires = expiry(now, policy).ok_or(RekeyError::Setup("no lifetime"))?;
+        .ok_or("no signature algorithm")?;
+    let auth_key = registration.auth_key.as_deref().ok_or("no AUTH_KEY")?;
+    let auth_key = fitting_key(auth_key, algorithm).ok_or("AUTH_KEY does not fit the algorithm")?;
+    let keys = download::rekey_keys(policy, material)?;
+    let expires = expiry(now, policy).ok_or("no lifetime")?;
     let first = policy.initial_message_id.unwrap_or(0);
-    let mut sa = RekeySa::new(
-        policy.spi,
-        keys,
-        algorithm.to_vec(),
-        auth_key,
-        first,
-        expires,
-    );
-    sa.next_auth_key = announced_key(&registration.gsa, algorithm).map_err(RekeyError::Setup)?;
+    let next_auth_key = announced_key(&registration.gsa, algorithm)?;
+    let algorithm = algorithm.to_vec();
+    let mut sa = RekeySa::new(policy.spi, keys, algorithm, auth_key, first, expires);
+    sa.next_auth_key = next_auth_key;
     Ok(Some(sa))
 }
 
@@ -83,7 +75,7 @@ pub(super) fn registered_rekey_sa(
 fn announced_key(
     gsa: &GroupSecurityAssociation,
     algorithm_identifier: &[u8],
-) -> Result<Option<PublicKey>, &'static str> {
+) -> Result<Option<PublicKey>, Mismatch> {
     let group_wide = gsa.group_wide.as_ref();
     let Some(octets) = group_wide.and_then(|policy| policy.next_auth_key.as_deref()) else {
         return Ok(None);
@@ -99,26 +91,20 @@ pub(super) fn inband_rekey_sa(
     now: Instant,
     current: Option<&RekeySa>,
     rekey: &InbandRekey,
-) -> Result<Option<RekeySa>, RekeyError> {
+) -> Result<Option<RekeySa>, Mismatch> {
     let policy = rekey.gsa.as_ref().and_then(GroupSecurityAssociation::rekey);
     let (Some(policy), Some((_, material))) = (policy, &rekey.rekey) else {
         return Ok(None);
     };
-    let current = current.ok_or(RekeyError::Setup("nothing tells who signs rekeys"))?;
+    let current = current.ok_or("nothing tells who signs rekeys")?;
     if current.spi == policy.spi {
-        return Err(RekeyError::Setup(
-            "the new Rekey SA has the SPI of the old one",
-        ));
+        return Err("the new Rekey SA has the SPI of the old one");
     }
-    let keys = download::rekey_keys(policy, material).map_err(RekeyError::Setup)?;
-    let mut sa = RekeySa::new(
-        policy.spi,
-        keys,
-        current.algorithm_identifier.clone(),
-        current.auth_key.clone(),
-        0,
-        expiry(now, policy).unwrap_or(now + LONGEST_LIFE),
-    );
+    let keys = download::rekey_keys(policy, material)?;
+    let algorithm = current.algorithm_identifier.clone();
+    let auth_key = current.auth_key.clone();
+    let expires = expiry(now, policy).unwrap_or(now + LONGEST_LIFE);
+    let mut sa = RekeySa::new(policy.spi, keys, algorithm, auth_key, 0, expires);
     sa.next_auth_key.clone_from(&current.next_auth_key);
     Ok(Some(sa))
 }
@@ -143,21 +129,13 @@ pub(super) fn read(
     chain: &Chain,
     private: PrivateUse,
 ) -> Result<Content, RekeyError> {
-    let payloads = chain
-        .parse_from(private)
-        .and_then(Payloads::sort)
-        .map_err(RekeyError::Unreadable)?;
+    let payloads = Payloads::read(chain, private).map_err(RekeyError::Unreadable)?;
     let (deletes, deleted_rekey_sas) = read_deletes(&payloads.deletes);
     let mut content = Content {
-        gsa: None,
-        data: Vec::new(),
-        new_rekey_sa: None,
-        new_path: None,
-        auth_key: None,
-        next_auth_key: None,
         deletes,
         deleted_rekey_sas,
         notifies: payloads.notifies,
+        ..Content::default()
     };
     let (gsa, keys) = match (payloads.policy, payloads.key_download) {
         (Some(gsa), Some(keys)) => (gsa, keys),
@@ -165,7 +143,7 @@ pub(super) fn read(
         (None, None) => return Err(RekeyError::Content("neither policy nor deletion")),
         _ => return Err(RekeyError::Content("policy and keys must come together")),
     };
-    check_rules(sa, &gsa, &content.notifies, &keys)?;
+    check_rules(sa, &gsa, &content.notifies, &keys).map_err(RekeyError::Content)?;
     let default_key = sa.keys.key_wrap();
     content.data = download::data_keys(&gsa, &keys, default_key).map_err(RekeyError::Content)?;
     if let Some(auth_key) = keys.member().and_then(|bag| bag.auth_key.as_deref()) {
@@ -177,12 +155,8 @@ pub(super) fn read(
     content.next_auth_key =
         announced_key(&gsa, &sa.algorithm_identifier).map_err(RekeyError::Content)?;
     if let (Some(policy), Some(bag)) = (gsa.rekey(), keys.rekey()) {
-        let wrap_keys = keys
-            .member()
-            .map(|bag| bag.wrap_keys.as_slice())
-            .unwrap_or_default();
         let found = path
-            .follow(default_key, &bag.sa_keys, wrap_keys)
+            .follow(default_key, &bag.sa_keys, keys.wrap_keys())
             .map_err(|_| RekeyError::Excluded(policy.spi))?;
         let new_keys = download::rekey_keys(policy, &found.key).map_err(RekeyError::Content)?;
         let auth_key = content
@@ -202,25 +176,16 @@ pub(super) fn read(
     Ok(content)
 }
 
-/// The policy in a message, whatever it is worth.
-pub(super) fn stated_policy(
-    chain: &Chain,
-    private: PrivateUse,
-) -> Option<GroupSecurityAssociation> {
-    let payloads = chain.parse_from(private).and_then(Payloads::sort);
-    payloads.ok()?.policy
-}
-
 /// What a GSA_REKEY may not contain (RFC 9838 §2.4.1, §4.4.2.1.1, §5).
 fn check_rules(
     sa: &RekeySa,
     gsa: &GroupSecurityAssociation,
     notifies: &[Notify],
     keys: &KeyDownload,
-) -> Result<(), RekeyError> {
-    policy::check(gsa, notifies, Carrier::Rekey).map_err(RekeyError::Content)?;
+) -> Result<(), Mismatch> {
+    policy::check(gsa, notifies, Carrier::Rekey)?;
     if keys.member().is_some_and(|bag| !bag.sender_ids.is_empty()) {
-        return Err(RekeyError::Content("GM_SENDER_ID is only for registration"));
+        return Err("GM_SENDER_ID is only for registration");
     }
     match (gsa.rekey(), keys.rekey()) {
         (None, None) => {}
@@ -228,26 +193,18 @@ fn check_rules(
         (Some(policy), None) if policy.spi == sa.spi => {}
         (Some(policy), Some(bag)) => {
             if policy.spi != bag.spi || policy.spi == sa.spi {
-                return Err(RekeyError::Content(
-                    "the new Rekey SA's key has another SPI",
-                ));
+                return Err("the new Rekey SA's key has another SPI");
             }
             if bag.sa_keys.iter().any(|key| key.key_id != 0) {
-                return Err(RekeyError::Content("an SA_KEY has a Key ID"));
+                return Err("an SA_KEY has a Key ID");
             }
         }
         _ => {
-            return Err(RekeyError::Content(
-                "a Rekey SA needs one policy and one key bag",
-            ));
+            return Err("a Rekey SA needs one policy and one key bag");
         }
     }
-    let wrap_keys = keys
-        .member()
-        .map(|bag| bag.wrap_keys.as_slice())
-        .unwrap_or_default();
-    if wrap_keys.iter().any(|key| key.key_id == 0) {
-        return Err(RekeyError::Content("a WRAP_KEY has no Key ID"));
+    if keys.wrap_keys().iter().any(|key| key.key_id == 0) {
+        return Err("a WRAP_KEY has no Key ID");
     }
     Ok(())
 }

@@ -70,7 +70,7 @@ impl Incomplete {
             return Err(RekeyError::Fragment);
         }
         // Nothing is kept, and nothing makes way, for a fragment that does not verify.
-        let octets = fragment.open(key).map_err(|_| RekeyError::Integrity)?;
+        let part = Part::open(message_id, fragment, key).map_err(|_| RekeyError::Integrity)?;
         let mut set = match known {
             Some(index) => self.sets.remove(index),
             None => Set {
@@ -81,13 +81,6 @@ impl Incomplete {
             },
         };
         set.digests.insert(position.number, digest);
-        let part = Part {
-            message_id,
-            position,
-            first: fragment.first_inner,
-            flags: fragment.flags,
-            octets,
-        };
         set.reassembly.keep(now, part);
         let opening = set.reassembly.whole().map(|(chain, flags)| {
             let digests = set.digests.values().copied().collect();

@@ -60,7 +60,8 @@ impl Receiver {
         now: Instant,
         registration: &mut Registration,
     ) -> Result<Option<Self>, RekeyError> {
-        let Some(sa) = content::registered_rekey_sa(now, registration)? else {
+        let sa = content::registered_rekey_sa(now, registration).map_err(RekeyError::Setup)?;
+        let Some(sa) = sa else {
             return Ok(None);
         };
         let mut receiver = Self {
@@ -119,8 +120,9 @@ impl Receiver {
         now: Instant,
         registration: &mut Registration,
     ) -> Result<(), RekeyError> {
-        let sa = content::registered_rekey_sa(now, registration)?
-            .ok_or(RekeyError::Setup("the registration has no Rekey SA"))?;
+        let sa = content::registered_rekey_sa(now, registration)
+            .and_then(|sa| sa.ok_or("the registration has no Rekey SA"))
+            .map_err(RekeyError::Setup)?;
         self.adopt(now, sa, registration);
         Ok(())
     }
@@ -136,7 +138,8 @@ impl Receiver {
         now: Instant,
         rekey: &InbandRekey,
     ) -> Result<Option<RekeySpi>, RekeyError> {
-        let new = content::inband_rekey_sa(now, self.sas.last(), rekey)?;
+        let new =
+            content::inband_rekey_sa(now, self.sas.last(), rekey).map_err(RekeyError::Setup)?;
         if let Some(gsa) = &rekey.gsa {
             self.note_announcements(gsa);
         }
@@ -156,12 +159,8 @@ impl Receiver {
         self.private = registration.private;
         self.note_announcements(&registration.gsa);
         self.working_key_path = std::mem::take(&mut registration.working_key_path);
-        self.acknowledgement = registration.registration_id.map(|registration_id| {
-            (
-                registration_id,
-                registration.acknowledgement_key.duplicate(),
-            )
-        });
+        let key = &registration.acknowledgement_key;
+        self.acknowledgement = registration.registration_id.map(|id| (id, key.duplicate()));
         self.install(now, sa);
     }
 
@@ -236,40 +235,25 @@ impl Receiver {
 
     /// When [`Self::handle_timeout`] is due, and why.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        let end = self
-            .sas
-            .iter()
-            .map(forgotten)
-            .min()
-            .map(|end| (end, "end of a Rekey SA"));
-        let reassembly = self
-            .sas
-            .iter()
-            .filter_map(RekeySa::reassembly_deadline)
-            .min();
-        [end, reassembly.map(|deadline| (deadline, "reassembly"))]
-            .into_iter()
-            .flatten()
-            .min()
+        let sas = || self.sas.iter();
+        let ends = sas().map(|sa| (forgotten(sa), "end of a Rekey SA"));
+        let fragments = sas().filter_map(|sa| Some((sa.reassembly_deadline()?, "reassembly")));
+        ends.chain(fragments).min()
     }
 
     /// When the newest Rekey SA in force ends; the member must have registered again by then. `None` when no Rekey
     /// SA takes new messages any more.
     pub fn expires(&self) -> Option<Instant> {
-        self.sas
-            .iter()
-            .rev()
-            .find(|sa| sa.retires.is_none())
-            .map(|sa| sa.expires)
+        self.in_force().map(|sa| sa.expires)
     }
 
     /// The newest Rekey SA in force.
     pub fn current(&self) -> Option<RekeySpi> {
-        self.sas
-            .iter()
-            .rev()
-            .find(|sa| sa.retires.is_none())
-            .map(|sa| sa.spi)
+        self.in_force().map(|sa| sa.spi)
+    }
+
+    fn in_force(&self) -> Option<&RekeySa> {
+        self.sas.iter().rfind(|sa| sa.retires.is_none())
     }
 }
 

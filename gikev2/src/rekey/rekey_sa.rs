@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 use crate::crypto::digest::sha256;
 use crate::crypto::public_key::PublicKey;
 use crate::exchange::encrypted::authenticated_octets;
-use crate::exchange::protect::{self, Opened};
-use crate::exchange::reassembly::Reassembly;
+use crate::exchange::protect;
 use crate::keys::group::RekeySaKeys;
 use crate::wire::payload::Chain;
 use crate::wire::{Header, Message, Protected, RekeySpi};
@@ -176,11 +175,9 @@ impl RekeySa {
         let key = self.keys.encryption();
         match &message.protected {
             None => Err(RekeyError::Header),
-            Some(Protected::Whole(_)) => {
-                match protect::open(now, message, key, &mut Reassembly::default()) {
-                    Opened::Complete(chain, flags) => Ok(Some((chain, flags, vec![digest]))),
-                    Opened::Incomplete | Opened::Refused => Err(RekeyError::Integrity),
-                }
+            Some(Protected::Whole(payload)) => {
+                let chain = payload.open(key).map_err(|_| RekeyError::Integrity)?;
+                Ok(Some((chain, payload.flags, vec![digest])))
             }
             Some(Protected::Fragment(fragment)) => {
                 let message_id = message.header.message_id;
@@ -193,12 +190,9 @@ impl RekeySa {
     /// Verifies the one AUTH payload over the whole, unfragmented message (RFC 9838 §2.4.1.1). Answers whether the
     /// announced key made it and not the present one.
     fn verify(&self, header: &Header, flags: u8, chain: &Chain) -> Result<bool, RekeyError> {
-        let range = chain
-            .signature_range()
-            .map_err(RekeyError::Malformed)?
-            .ok_or(RekeyError::Signature(
-                "no AUTH payload with a digital signature",
-            ))?;
+        let unsigned = || RekeyError::Signature("no AUTH payload with a digital signature");
+        let range = chain.signature_range().map_err(RekeyError::Malformed)?;
+        let range = range.ok_or_else(unsigned)?;
         // In front of the signature value: ASN.1 Length and AlgorithmIdentifier.
         let identifier = &self.algorithm_identifier;
         let announced = chain.octets.get(..range.start).unwrap_or_default();
@@ -213,18 +207,9 @@ impl RekeySa {
             ));
         }
         let mut zeroed = chain.clone();
-        let signature = match zeroed.octets.get_mut(range) {
-            Some(field) => {
-                let signature = field.to_vec();
-                field.fill(0);
-                signature
-            }
-            None => {
-                return Err(RekeyError::Signature(
-                    "no AUTH payload with a digital signature",
-                ));
-            }
-        };
+        let field = zeroed.octets.get_mut(range).ok_or_else(unsigned)?;
+        let signature = field.to_vec();
+        field.fill(0);
         let octets = authenticated_octets(header, flags, &zeroed)
             .map_err(|_| RekeyError::Signature("the message is too long to be signed"))?;
         let signed_by = |key: &PublicKey| key.verify(identifier, &octets, &signature).is_ok();

@@ -5,17 +5,17 @@
 //! has two contents, and its IV (Message ID ‖ fragment number) is never used for two plaintexts.
 
 use crate::Secret;
-use crate::crypto::aead::IV_LENGTH;
 use crate::crypto::signature::Signer;
+use crate::exchange::download;
 use crate::exchange::encrypted::authenticated_octets;
 use crate::exchange::protect;
 use crate::keys::group::RekeySaKeys;
-use crate::keys::wrap::{self, WrapError};
+use crate::keys::wrap::WrapError;
 use crate::wire::payload::Chain;
+use crate::wire::writer::at_most;
 use crate::wire::{
-    Authentication, DataKeyBag, Delete, ExchangeType, Flags, GroupSecurityAssociation, Header,
-    KeyBag, KeyDownload, MemberKeyBag, Notify, Payload, PayloadType, ProtocolId, RekeyKeyBag,
-    RekeySpi, Spi, WrappedKey, WriteError,
+    Authentication, Delete, ExchangeType, Flags, GroupSecurityAssociation, Header, KeyDownload,
+    MemberKeyBag, Notify, Payload, PayloadType, RekeySpi, Spi, WrappedKey, WriteError,
 };
 
 /// Most octets of one datagram: what UDP over IPv4 carries, without the non-ESP marker.
@@ -98,23 +98,12 @@ pub fn build(
     };
     let mut chain = Chain::write(&payloads(message, keys, signer)?)?;
     sign(&header, &mut chain, signer)?;
-    let iv = |fragment: u16| {
-        let mut iv = [0; IV_LENGTH];
-        let (first, second) = iv.split_at_mut(4);
-        first.copy_from_slice(&message.message_id.to_be_bytes());
-        second.copy_from_slice(&u32::from(fragment).to_be_bytes());
-        iv
-    };
+    let first_iv = u64::from(message.message_id) << 32;
+    let iv = |fragment: u16| (first_iv | u64::from(fragment)).to_be_bytes();
     let datagrams = protect::seal(&header, keys.encryption(), iv, &chain, fragment_size)?;
-    match datagrams.iter().map(Vec::len).max() {
-        Some(found) if found > LONGEST_DATAGRAM => Err(WriteError::TooLong {
-            field: "datagram without fragments",
-            limit: LONGEST_DATAGRAM,
-            found,
-        }
-        .into()),
-        _ => Ok(datagrams),
-    }
+    let longest = datagrams.iter().map(Vec::len).max().unwrap_or(0);
+    at_most("datagram without fragments", LONGEST_DATAGRAM, longest)?;
+    Ok(datagrams)
 }
 
 /// GSA, KD, D, N and an AUTH with a signature of zeros.
@@ -137,44 +126,21 @@ fn payloads(
     Ok(payloads)
 }
 
-fn key_download(update: &KeyUpdate<'_>, keys: &RekeySaKeys) -> Result<KeyDownload, BuildError> {
-    let wrapped = |key: &Secret| -> Result<WrappedKey, WrapError> {
-        Ok(WrappedKey {
-            key_id: 0,
-            kwk_id: 0,
-            encrypted: wrap::wrap(keys.key_wrap(), key.as_bytes())?,
-        })
+fn key_download(update: &KeyUpdate<'_>, keys: &RekeySaKeys) -> Result<KeyDownload, WrapError> {
+    let default_key = keys.key_wrap();
+    let rekey = match &update.rekey {
+        None => None,
+        Some((spi, NewRekeyKey::Plain(key))) => {
+            Some((*spi, vec![download::wrapped(default_key, 0, key)?]))
+        }
+        Some((spi, NewRekeyKey::Wrapped(keys))) => Some((*spi, keys.clone())),
     };
-    let mut bags = Vec::new();
-    if let Some((spi, key)) = &update.rekey {
-        let sa_keys = match key {
-            NewRekeyKey::Plain(key) => vec![wrapped(key)?],
-            NewRekeyKey::Wrapped(keys) => keys.clone(),
-        };
-        bags.push(KeyBag::Rekey(RekeyKeyBag {
-            spi: *spi,
-            sa_keys,
-            unknown: Vec::new(),
-        }));
-    }
-    for (spi, key) in &update.data {
-        let sa_key = wrapped(key)?;
-        bags.push(KeyBag::Data(DataKeyBag {
-            protocol: ProtocolId::ESP,
-            spi: *spi,
-            sa_key,
-            unknown: Vec::new(),
-        }));
-    }
     let member = MemberKeyBag {
         wrap_keys: update.wrap_keys.clone(),
         auth_key: update.auth_key.map(<[u8]>::to_vec),
         ..MemberKeyBag::default()
     };
-    if member != MemberKeyBag::default() {
-        bags.push(KeyBag::Member(member));
-    }
-    Ok(KeyDownload { bags })
+    download::key_download(default_key, rekey, update.data.iter().copied(), member)
 }
 
 /// Signs `A | P` with the signature value zeroed, and puts the signature in (RFC 9838 §2.4.1.1).

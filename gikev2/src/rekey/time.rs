@@ -99,13 +99,9 @@ pub(super) fn read_answer(
     (ours && answer.verify(key)).then_some(pseudotime_ms)
 }
 
-fn content(registration_id: u64, nonce: u64, pseudotime_ms: u64) -> [u8; CONTENT_LENGTH] {
-    let mut content = [0; CONTENT_LENGTH];
+fn content(registration_id: u64, nonce: u64, pseudotime_ms: u64) -> Vec<u8> {
     let numbers = [registration_id, nonce, pseudotime_ms];
-    for (place, number) in content.as_chunks_mut::<8>().0.iter_mut().zip(numbers) {
-        *place = number.to_be_bytes();
-    }
-    content
+    numbers.map(u64::to_be_bytes).concat()
 }
 
 fn numbers(content: &[u8; CONTENT_LENGTH]) -> [u64; 3] {

@@ -7,16 +7,18 @@ use crate::crypto::certificate::PeerCertificate;
 use crate::crypto::digest::sha256;
 use crate::exchange::authentication::Transcript;
 use crate::exchange::datagram::Arrival;
-use crate::exchange::key_schedule::KeySchedule;
+use crate::exchange::key_schedule::{KeySchedule, Role};
 use crate::exchange::message_id::{ReceiveWindow, SendCounter};
 use crate::exchange::protect::{self, SMALLEST_FRAGMENT_SIZE};
 use crate::exchange::reassembly::Reassembly;
-use crate::exchange::retransmit::Outstanding;
+use crate::exchange::retransmit::Asked;
 use crate::wire::payload::Chain;
 use crate::wire::{
-    ExchangeType, Flags, HashAlgorithmId, Header, Identification, IkeSpi, KeyExchangeMethod,
-    Message, Payload, PayloadType, WriteError,
+    ExchangeType, Flags, GroupSecurityAssociation, HashAlgorithmId, Header, Identification, IkeSpi,
+    KeyExchangeMethod, Message, Payload, PayloadType, WriteError,
 };
+
+use super::Config;
 
 /// Where an IKE SA stands. Each state allows one set of next requests; everything else is dropped without a trace.
 pub(super) enum State {
@@ -36,10 +38,8 @@ pub(super) enum State {
 
 /// A registration that lies with the owner.
 pub(super) struct Deciding {
-    /// The exchange to answer: GSA_AUTH or GSA_REGISTRATION.
-    pub(super) exchange: ExchangeType,
-    /// Its Message ID.
-    pub(super) message_id: u32,
+    /// The request to answer: GSA_AUTH or GSA_REGISTRATION.
+    pub(super) request: Header,
     /// Our proof of identity, which precedes the outcome in the answer to GSA_AUTH.
     pub(super) proof: Vec<Payload>,
     /// Whether the registration identifier goes into the answer.
@@ -91,6 +91,17 @@ pub(super) struct Peer {
     pub(super) nat: bool,
 }
 
+impl Peer {
+    /// The GSA payload with what it may see of a policy.
+    pub(super) fn policy(&self, gsa: GroupSecurityAssociation) -> Payload {
+        Payload::GroupSecurityAssociation(if self.ours {
+            gsa
+        } else {
+            gsa.without_private_attributes()
+        })
+    }
+}
+
 /// The last answer, for repetitions of its request.
 struct Answered {
     message_id: u32,
@@ -118,13 +129,6 @@ impl Answered {
             self.small.clone()
         }
     }
-}
-
-/// A request of our own: one at a time (RFC 7296 §2.3).
-pub(super) struct Asked {
-    pub(super) exchange: ExchangeType,
-    pub(super) message_id: u32,
-    pub(super) outstanding: Outstanding,
 }
 
 /// Shortest pause between two repetitions of an answer.
@@ -163,33 +167,18 @@ pub(super) struct IkeSa {
     answered: Option<Answered>,
 }
 
-/// What an IKE SA begins with.
-pub(super) struct Beginning {
-    pub(super) serial: u64,
-    pub(super) initiator_spi: IkeSpi,
-    pub(super) responder_spi: IkeSpi,
-    pub(super) arrival: Arrival,
-    pub(super) peer: Peer,
-    pub(super) schedule: KeySchedule,
-    pub(super) transcript: Transcript,
-    pub(super) state: State,
-    pub(super) deadline: Instant,
-    pub(super) fragment_size: usize,
-}
-
 impl IkeSa {
     /// The IKE SA right after IKE_SA_INIT.
-    pub(super) fn new(beginning: Beginning) -> Self {
-        let Beginning {
-            serial,
-            initiator_spi,
-            responder_spi,
-            arrival,
-            peer,
-            schedule,
-            transcript,
-            ..
-        } = beginning;
+    pub(super) fn new(
+        now: Instant,
+        config: &Config,
+        serial: u64,
+        arrival: Arrival,
+        peer: Peer,
+        schedule: KeySchedule,
+        transcript: Transcript,
+    ) -> Self {
+        let additional = schedule.suite().additional;
         let last_request = Some((0, sha256(&[&transcript.request])));
         let answered = Some(Answered {
             message_id: 0,
@@ -199,14 +188,14 @@ impl IkeSa {
         });
         Self {
             serial,
-            initiator_spi,
-            responder_spi,
+            initiator_spi: schedule.opening().initiator_spi,
+            responder_spi: schedule.opening().responder_spi,
             source: arrival.remote,
             arrival,
             peer,
             schedule,
             transcript,
-            state: beginning.state,
+            state: additional.map_or(State::Authentication, State::KeyExchange),
             identity: None,
             certificate: None,
             window: ReceiveWindow::starting_at(1),
@@ -214,10 +203,10 @@ impl IkeSa {
             own_requests: SendCounter::default(),
             asked: None,
             close_when_answered: false,
-            deadline: beginning.deadline,
+            deadline: now + config.limits.half_open_lifetime,
             kept_until: None,
             timer: None,
-            fragment_size: beginning.fragment_size,
+            fragment_size: config.fragment_size,
             last_request,
             answered,
         }
@@ -281,11 +270,6 @@ impl IkeSa {
         }
     }
 
-    /// Whether the peer may speak from this address: its own, or any when there is a NAT between us.
-    fn is_plausible_source(&self, remote: SocketAddr) -> bool {
-        remote.ip() == self.arrival.remote.ip() || self.peer.nat
-    }
-
     /// What repeats the IKE_SA_INIT answer, when `datagram` repeats that request and nothing came after it. It is nothing when
     /// the answer was repeated just now.
     pub(super) fn repeated_opening(
@@ -314,19 +298,14 @@ impl IkeSa {
     /// Seals the answer to a request and keeps it. The datagrams carry no marker.
     pub(super) fn answer(
         &mut self,
-        exchange: ExchangeType,
-        message_id: u32,
+        request: &Header,
         payloads: &[Payload],
     ) -> Result<Vec<Vec<u8>>, WriteError> {
+        let (exchange, message_id) = (request.exchange, request.message_id);
         let chain = Chain::write(payloads)?;
         let header = self.header(exchange, true, message_id);
         if exchange == ExchangeType::IKE_INTERMEDIATE {
-            self.schedule.fold(
-                crate::exchange::key_schedule::Role::Responder,
-                &header,
-                0,
-                &chain,
-            )?;
+            self.schedule.fold(Role::Responder, &header, 0, &chain)?;
         }
         let fragment_size = self.peer.fragmentation.then_some(self.fragment_size);
         let datagrams = self.schedule.seal(&header, &chain, fragment_size)?;
@@ -363,7 +342,7 @@ impl IkeSa {
     /// Takes over the addresses of an authenticated, new request: always a changed port of the same address (the
     /// move to 4500), another address only behind a NAT (RFC 7296 §2.23).
     pub(super) fn follow(&mut self, arrival: Arrival) {
-        if self.is_plausible_source(arrival.remote) {
+        if arrival.remote.ip() == self.arrival.remote.ip() || self.peer.nat {
             self.arrival = arrival;
         }
     }

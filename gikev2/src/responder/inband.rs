@@ -6,15 +6,12 @@ use crate::Entropy;
 use crate::Secret;
 use crate::exchange::download;
 use crate::exchange::policy::{self, Carrier};
-use crate::exchange::retransmit::Outstanding;
-use crate::keys::wrap;
+use crate::keys::wrap::WrapError;
 use crate::wire::{
-    DataKeyBag, Delete, ExchangeType, GroupSecurityAssociation, KeyBag, KeyDownload, Payload,
-    ProtocolId, RekeyKeyBag, RekeySpi, Spi, WrappedKey,
+    Delete, ExchangeType, GroupSecurityAssociation, MemberKeyBag, Payload, RekeySpi, Spi,
 };
 
-use super::ike_sa::{Asked, IkeSa, State};
-use super::protected::REQUEST_TIME;
+use super::ike_sa::{IkeSa, State};
 use super::{Fate, IkeSaHandle, Responder, Turn};
 
 /// What one member is told over its IKE SA.
@@ -62,12 +59,7 @@ impl Responder {
         entropy: &mut dyn Entropy,
     ) -> Result<(), InbandError> {
         let mut sa = self.sas.remove(&ike_sa.0).ok_or(InbandError::Unavailable)?;
-        let mut turn = Turn {
-            now,
-            unix_time: 0,
-            entropy,
-        };
-        let outcome = self.send_inband(&mut turn, &mut sa, rekey);
+        let outcome = self.send_inband(&mut Turn { now, entropy }, &mut sa, rekey);
         self.settle(sa, Fate::Keep);
         outcome
     }
@@ -83,25 +75,8 @@ impl Responder {
             return Err(InbandError::Unavailable);
         }
         let payloads = payloads(sa, rekey)?;
-        let exchange = ExchangeType::GSA_INBAND_REKEY;
-        let (message_id, datagrams) = sa
-            .request(exchange, &payloads)
-            .ok_or(InbandError::Encoding)?;
-        let arrival = sa.arrival;
-        self.transmit(arrival, datagrams.clone());
-        let outstanding = Outstanding::new(
-            datagrams,
-            &self.config.retransmission,
-            turn.now,
-            turn.entropy,
-        );
-        sa.asked = Some(Asked {
-            exchange,
-            message_id,
-            outstanding,
-        });
-        sa.deadline = turn.now + REQUEST_TIME;
-        Ok(())
+        self.ask(turn, sa, ExchangeType::GSA_INBAND_REKEY, &payloads)
+            .ok_or(InbandError::Encoding)
     }
 }
 
@@ -121,49 +96,24 @@ fn payloads(sa: &IkeSa, rekey: &InbandRekey) -> Result<Vec<Payload>, InbandError
         .schedule
         .key_wrap_key()
         .map_err(|_| InbandError::Encoding)?;
-    let wrapped = |key: &Secret| {
-        wrap::wrap(&default_key, key.as_bytes())
-            .map(|encrypted| WrappedKey {
-                key_id: 0,
-                kwk_id: 0,
-                encrypted,
-            })
-            .map_err(|_| InbandError::Encoding)
-    };
-    let mut bags = Vec::new();
-    match (gsa.rekey(), rekey) {
-        (None, None) => {}
+    let encoding = |_: WrapError| InbandError::Encoding;
+    let rekey = match (gsa.rekey(), rekey) {
+        (None, None) => None,
         (Some(policy), Some((spi, key))) if policy.spi == *spi => {
             download::rekey_keys(policy, key).map_err(InbandError::Content)?;
-            bags.push(KeyBag::Rekey(RekeyKeyBag {
-                spi: *spi,
-                sa_keys: vec![wrapped(key)?],
-                unknown: Vec::new(),
-            }));
+            let sa_key = download::wrapped(&default_key, 0, key).map_err(encoding)?;
+            Some((*spi, vec![sa_key]))
         }
         _ => {
             return Err(InbandError::Content(
                 "a Rekey SA needs one policy and one key bag",
             ));
         }
-    }
-    for (spi, key) in data {
-        bags.push(KeyBag::Data(DataKeyBag {
-            protocol: ProtocolId::ESP,
-            spi: *spi,
-            sa_key: wrapped(key)?,
-            unknown: Vec::new(),
-        }));
-    }
-    let keys = KeyDownload { bags };
-    download::data_keys(gsa, &keys, &default_key).map_err(InbandError::Content)?;
-    let gsa = if sa.peer.ours {
-        gsa.clone()
-    } else {
-        gsa.clone().without_private_attributes()
     };
-    Ok(vec![
-        Payload::GroupSecurityAssociation(gsa),
-        Payload::KeyDownload(keys),
-    ])
+    let data = data.iter().map(|(spi, key)| (*spi, key));
+    let keys = download::key_download(&default_key, rekey, data, MemberKeyBag::default())
+        .map_err(encoding)?;
+    download::data_keys(gsa, &keys, &default_key).map_err(InbandError::Content)?;
+    let policy = sa.peer.policy(gsa.clone());
+    Ok(vec![policy, Payload::KeyDownload(keys)])
 }

@@ -2,10 +2,9 @@
 
 use crate::crypto::key_exchange;
 use crate::exchange::payloads::Payloads;
-use crate::wire::{Header, KeyExchange, NotifyType, Payload};
+use crate::wire::{Header, KeyExchange, Payload};
 
 use super::ike_sa::{IkeSa, State};
-use super::protected::notification;
 use super::{Arrival, Fate, RejectReason, Responder, Turn};
 
 impl Responder {
@@ -28,21 +27,10 @@ impl Responder {
             .filter(|theirs| theirs.method == method);
         let responded =
             theirs.map(|theirs| key_exchange::respond(method, &theirs.data, turn.entropy));
-        let Some(Ok((public_value, shared))) = responded else {
-            let fate = self.answer(
-                sa,
-                arrival,
-                header,
-                &[notification(NotifyType::INVALID_SYNTAX)],
-            );
-            self.reject(sa, RejectReason::KeyExchange);
-            self.end(turn, sa);
-            return fate;
+        let Some(Ok((data, shared))) = responded else {
+            return self.refuse_request(turn, sa, arrival, header, RejectReason::KeyExchange);
         };
-        let payload = Payload::KeyExchange(KeyExchange {
-            method,
-            data: public_value,
-        });
+        let payload = Payload::KeyExchange(KeyExchange { method, data });
         let fate = self.answer(sa, arrival, header, &[payload]);
         if sa.schedule.mix(&shared).is_err() {
             return Fate::Remove;

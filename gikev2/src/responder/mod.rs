@@ -38,10 +38,11 @@ pub use event::{
 
 pub use inband::{InbandError, InbandRekey};
 
+use crate::exchange::Turn;
 use crate::exchange::cookie::CookieJar;
 use crate::exchange::datagram::Arrival;
 use crate::wire::header::{HEADER_LENGTH, VERSION};
-use crate::wire::{ExchangeType, Header, IkeSpi, Notify, NotifyType};
+use crate::wire::{ExchangeType, Header, Identification, IkeSpi, Notify, NotifyType};
 use crate::{Entropy, Secret, Transmit};
 
 use half_open::HalfOpen;
@@ -54,6 +55,8 @@ const DECOY_LENGTH: usize = 32;
 /// All IKE SAs of a key server.
 pub struct Responder {
     config: Config,
+    /// The wall clock in seconds when the last datagram came.
+    unix_time: u64,
     sas: BTreeMap<u64, IkeSa>,
     by_spi: BTreeMap<IkeSpi, u64>,
     /// IKE SAs by source and SPIi of their IKE_SA_INIT request, while half-open.
@@ -78,13 +81,6 @@ struct StrayAnswers {
     given: u32,
 }
 
-/// What the caller lends for one call.
-struct Turn<'a> {
-    now: Instant,
-    unix_time: u64,
-    entropy: &'a mut dyn Entropy,
-}
-
 /// Whether an IKE SA lives on.
 #[derive(PartialEq, Eq)]
 enum Fate {
@@ -98,6 +94,7 @@ impl Responder {
         let cookies = CookieJar::new(now, config.limits.cookie_secret_lifetime, entropy);
         Self {
             config,
+            unix_time: 0,
             sas: BTreeMap::new(),
             by_spi: BTreeMap::new(),
             by_opening: BTreeMap::new(),
@@ -148,11 +145,8 @@ impl Responder {
         let Some((arrival, message)) = Arrival::of(local, remote, datagram) else {
             return;
         };
-        let mut turn = Turn {
-            now,
-            unix_time,
-            entropy,
-        };
+        self.unix_time = unix_time;
+        let mut turn = Turn { now, entropy };
         let header = match Header::parse(message) {
             Ok(header) => header,
             Err(_) => return self.handle_foreign_version(now, arrival, message),
@@ -163,20 +157,14 @@ impl Responder {
         }
         if header.responder_spi.is_zero() {
             if header.exchange == ExchangeType::IKE_SA_INIT && !header.flags.is_response() {
-                self.handle_opening(&mut turn, arrival, message);
+                self.handle_opening(&mut turn, arrival, &header, message);
             }
             return;
         }
-        let belongs = |serial: &u64| {
-            self.sas
-                .get(serial)
-                .is_some_and(|sa| sa.initiator_spi == header.initiator_spi)
-        };
-        let serial = self
-            .by_spi
-            .get(&header.responder_spi)
-            .copied()
-            .filter(belongs);
+        let serial = self.by_spi.get(&header.responder_spi);
+        let known = serial.and_then(|serial| self.sas.get(serial));
+        let known = known.filter(|sa| sa.initiator_spi == header.initiator_spi);
+        let serial = known.map(|sa| sa.serial);
         match serial.and_then(|serial| self.sas.remove(&serial)) {
             Some(mut sa) => {
                 let fate = self.handle_protected(&mut turn, &mut sa, arrival, message);
@@ -195,14 +183,7 @@ impl Responder {
             self.timers.pop_first();
             if let Some(mut sa) = self.sas.remove(&serial) {
                 sa.timer = None;
-                let fate = self.handle_ike_sa_timeout(
-                    &mut Turn {
-                        now,
-                        unix_time: 0,
-                        entropy,
-                    },
-                    &mut sa,
-                );
+                let fate = self.handle_ike_sa_timeout(&mut Turn { now, entropy }, &mut sa);
                 self.settle(sa, fate);
             }
         }
@@ -211,14 +192,7 @@ impl Responder {
     /// Deletes an IKE SA, telling the peer. [`Event::Closed`] follows when the peer has confirmed or was given up.
     pub fn delete_ike_sa(&mut self, now: Instant, ike_sa: IkeSaHandle, entropy: &mut dyn Entropy) {
         if let Some(mut sa) = self.sas.remove(&ike_sa.0) {
-            let fate = self.close(
-                &mut Turn {
-                    now,
-                    unix_time: 0,
-                    entropy,
-                },
-                &mut sa,
-            );
+            let fate = self.close(&mut Turn { now, entropy }, &mut sa);
             self.settle(sa, fate);
         }
     }
@@ -257,6 +231,20 @@ impl Responder {
     fn transmit(&mut self, arrival: Arrival, messages: Vec<Vec<u8>>) {
         let answers = messages.into_iter().map(|message| arrival.answer(message));
         self.transmits.extend(answers);
+    }
+
+    /// Tells the owner of a refusal.
+    fn report(
+        &mut self,
+        remote: SocketAddr,
+        identity: Option<Identification>,
+        reason: RejectReason,
+    ) {
+        self.events.push_back(Event::Rejected {
+            remote,
+            identity,
+            reason,
+        });
     }
 
     /// Puts an IKE SA back after a step, or forgets it.
@@ -329,17 +317,9 @@ impl Responder {
             return;
         };
         if !header.flags.is_response() && self.stray_answers.allow(now, &self.config.limits) {
-            self.answer_in_clear(
-                arrival,
-                &header,
-                Notify::empty(NotifyType::INVALID_MAJOR_VERSION),
-            );
-            let reason = RejectReason::MajorVersion;
-            self.events.push_back(Event::Rejected {
-                remote: arrival.remote,
-                identity: None,
-                reason,
-            });
+            let notify = Notify::empty(NotifyType::INVALID_MAJOR_VERSION);
+            self.answer_in_clear(arrival, &header, notify);
+            self.report(arrival.remote, None, RejectReason::MajorVersion);
         }
     }
 

@@ -16,13 +16,13 @@ use crate::exchange::proposal::{self, Acceptance};
 use crate::wire::message::write_clear;
 use crate::wire::nonce::NONCE_LENGTH;
 use crate::wire::{
-    ExchangeType, Flags, Header, IkeSpi, KeyExchange, Message, Nonce, Notify, NotifyType,
-    ParseError, Payload, PayloadType, SecurityAssociation, VendorId,
+    Field, Flags, Header, IkeSpi, KeyExchange, Message, Nonce, Notify, NotifyType, ParseError,
+    Payload, SecurityAssociation, VendorId,
 };
 
 use super::half_open::Room;
-use super::ike_sa::{Beginning, IkeSa, Peer, State};
-use super::{Arrival, Event, RejectReason, Responder, Turn};
+use super::ike_sa::{IkeSa, Peer};
+use super::{Arrival, RejectReason, Responder, Turn};
 
 /// Most octets of a request, which is kept until its sender has proven itself. This has room for a key of ML-KEM-1024 and as
 /// much again; RFC 7296 §2 asks for 3,000.
@@ -30,10 +30,13 @@ const LONGEST_REQUEST: usize = 4096;
 
 impl Responder {
     /// Answers an IKE_SA_INIT request.
-    pub(super) fn handle_opening(&mut self, turn: &mut Turn<'_>, arrival: Arrival, message: &[u8]) {
-        let Ok(header) = Header::parse(message) else {
-            return;
-        };
+    pub(super) fn handle_opening(
+        &mut self,
+        turn: &mut Turn<'_>,
+        arrival: Arrival,
+        header: &Header,
+        message: &[u8],
+    ) {
         if header.message_id != 0 || header.initiator_spi.is_zero() {
             return;
         }
@@ -43,16 +46,12 @@ impl Responder {
         {
             return self.transmit(arrival, answer);
         }
-        if let Err(refused) = self.open_ike_sa(turn, arrival, &header, message) {
+        if let Err(refused) = self.open_ike_sa(turn, arrival, header, message) {
             if let Some(notify) = refused.notify {
-                self.answer_in_clear(arrival, &header, notify);
+                self.answer_in_clear(arrival, header, notify);
             }
             if let Some(reason) = refused.reason {
-                self.events.push_back(Event::Rejected {
-                    remote: arrival.remote,
-                    identity: None,
-                    reason,
-                });
+                self.report(arrival.remote, None, reason);
             }
         }
     }
@@ -65,12 +64,9 @@ impl Responder {
         datagram: &[u8],
     ) -> Result<(), Refused> {
         if datagram.len() > LONGEST_REQUEST {
-            return Err(Refused::malformed(ParseError::Length {
-                field: "IKE_SA_INIT request",
-                offset: 0,
-                expected: "at most 4096",
-                found: datagram.len(),
-            }));
+            let field = Field::at("IKE_SA_INIT request", 0);
+            let error = field.wrong_length("at most 4096", datagram.len());
+            return Err(Refused::malformed(error));
         }
         let message = Message::parse(datagram).map_err(Refused::malformed)?;
         let request = Payloads::sort(message.clear).map_err(Refused::malformed)?;
@@ -91,21 +87,11 @@ impl Responder {
             childless: self.config.childless,
             intermediate: request.has_notify(NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED),
         };
-        let (suite, answer) = proposal::choose(&offer.proposals, acceptance).ok_or_else(|| {
-            Refused::new(
-                NotifyType::NO_PROPOSAL_CHOSEN,
-                RejectReason::NoProposalChosen,
-            )
-        })?;
+        let (suite, answer) =
+            proposal::choose(&offer.proposals, acceptance).ok_or_else(Refused::no_proposal)?;
         if theirs.method != suite.method {
-            let wanted = Notify::new(
-                NotifyType::INVALID_KE_PAYLOAD,
-                &suite.method.0.to_be_bytes(),
-            );
-            return Err(Refused {
-                notify: Some(wanted),
-                reason: None,
-            });
+            let wanted = suite.method.0.to_be_bytes();
+            return Err(Refused::retry(NotifyType::INVALID_KE_PAYLOAD, &wanted));
         }
         let (public_value, shared) =
             key_exchange::respond(suite.method, &theirs.data, turn.entropy)
@@ -120,28 +106,14 @@ impl Responder {
             initiator_nonce: nonce.0.clone(),
             responder_nonce: own_nonce.clone(),
         };
-        let schedule =
-            KeySchedule::new(Role::Responder, suite, opening, &shared).map_err(|_| {
-                Refused::new(
-                    NotifyType::NO_PROPOSAL_CHOSEN,
-                    RejectReason::NoProposalChosen,
-                )
-            })?;
+        let schedule = KeySchedule::new(Role::Responder, suite, opening, &shared)
+            .map_err(|_| Refused::no_proposal())?;
 
-        let found = nat::detect(
-            header.initiator_spi,
-            header.responder_spi,
-            arrival.local,
-            arrival.remote,
-            &request.notifies,
-        );
+        let found = nat::detect(header, arrival.local, arrival.remote, &request.notifies);
         let peer = Peer {
             fragmentation: request.has_notify(NotifyType::IKEV2_FRAGMENTATION_SUPPORTED),
             ours: self.config.private_extensions && request.is_ours(),
-            hashes: request
-                .notify(NotifyType::SIGNATURE_HASH_ALGORITHMS)
-                .and_then(Notify::hash_algorithms)
-                .unwrap_or_default(),
+            hashes: request.hashes(),
             behind_nat: found.peer,
             nat: found.any(),
         };
@@ -156,27 +128,21 @@ impl Responder {
             Payload::Nonce(Nonce(own_nonce)),
         ];
         if request.has_notify(NotifyType::NAT_DETECTION_SOURCE_IP) {
-            payloads.extend(nat::notifications(
-                header.initiator_spi,
-                responder_spi,
-                arrival.local,
-                arrival.remote,
-            ));
+            let (spi, local, remote) = (header.initiator_spi, arrival.local, arrival.remote);
+            payloads.extend(nat::notifications(spi, responder_spi, local, remote));
         }
         if peer.fragmentation {
-            payloads.push(Payload::Notify(Notify::empty(
+            payloads.push(Payload::notification(
                 NotifyType::IKEV2_FRAGMENTATION_SUPPORTED,
-            )));
+            ));
         }
         if suite.additional.is_some() {
-            payloads.push(Payload::Notify(Notify::empty(
+            payloads.push(Payload::notification(
                 NotifyType::INTERMEDIATE_EXCHANGE_SUPPORTED,
-            )));
+            ));
         }
         if self.config.childless {
-            payloads.push(Payload::Notify(Notify::empty(
-                NotifyType::CHILDLESS_IKEV2_SUPPORTED,
-            )));
+            payloads.push(Payload::notification(NotifyType::CHILDLESS_IKEV2_SUPPORTED));
         }
         payloads.push(Payload::Notify(Notify::signature_hash_algorithms(
             &authentication::VERIFIABLE_HASHES,
@@ -191,41 +157,23 @@ impl Responder {
         }
         let response_header = Header {
             responder_spi,
-            next_payload: PayloadType::NONE,
-            exchange: ExchangeType::IKE_SA_INIT,
             flags: Flags::new(false, true),
             ..*header
         };
-        let response = write_clear(&response_header, &payloads).map_err(|_| {
-            Refused::new(
-                NotifyType::NO_PROPOSAL_CHOSEN,
-                RejectReason::NoProposalChosen,
-            )
-        })?;
+        let response =
+            write_clear(&response_header, &payloads).map_err(|_| Refused::no_proposal())?;
 
         if let Some(oldest) = evicted {
             self.forget(oldest);
         }
         let serial = self.next_serial;
         self.next_serial += 1;
-        let sa = IkeSa::new(Beginning {
-            serial,
-            initiator_spi: header.initiator_spi,
-            responder_spi,
-            arrival,
-            peer,
-            schedule,
-            transcript: Transcript {
-                request: datagram.to_vec(),
-                response: response.clone(),
-            },
-            state: match suite.additional {
-                Some(method) => State::KeyExchange(method),
-                None => State::Authentication,
-            },
-            deadline: turn.now + self.config.limits.half_open_lifetime,
-            fragment_size: self.config.fragment_size,
-        });
+        let transcript = Transcript {
+            request: datagram.to_vec(),
+            response: response.clone(),
+        };
+        let (now, config) = (turn.now, &self.config);
+        let sa = IkeSa::new(now, config, serial, arrival, peer, schedule, transcript);
         self.half_open.insert(turn.now, arrival.remote.ip(), serial);
         self.by_spi.insert(responder_spi, serial);
         self.by_opening
@@ -244,27 +192,18 @@ impl Responder {
         request: &Payloads,
         nonce: &[u8],
     ) -> Result<(), Refused> {
-        if !self
-            .half_open
-            .wants_cookie(arrival.remote.ip(), &self.config.limits)
-        {
+        let (remote, spi) = (arrival.remote, header.initiator_spi);
+        let limits = &self.config.limits;
+        if !self.half_open.wants_cookie(remote.ip(), limits) {
             return Ok(());
         }
         self.cookies.rotate(turn.now, turn.entropy);
         let shown = request.cookie.as_deref().unwrap_or_default();
-        if self
-            .cookies
-            .accepts(shown, nonce, arrival.remote, header.initiator_spi)
-        {
+        if self.cookies.accepts(shown, nonce, remote, spi) {
             return Ok(());
         }
-        let cookie = self
-            .cookies
-            .bake(nonce, arrival.remote, header.initiator_spi);
-        Err(Refused {
-            notify: Some(Notify::new(NotifyType::COOKIE, &cookie)),
-            reason: None,
-        })
+        let cookie = self.cookies.bake(nonce, remote, spi);
+        Err(Refused::retry(NotifyType::COOKIE, &cookie))
     }
 
     /// Room for one more IKE SA; names one that has to go for it. Who finds none hears nothing, which costs us least:
@@ -304,7 +243,6 @@ impl Responder {
     /// Answers a request without keys, with one notification and the SPIs of the request.
     pub(super) fn answer_in_clear(&mut self, arrival: Arrival, request: &Header, notify: Notify) {
         let header = Header {
-            next_payload: PayloadType::NONE,
             flags: Flags::new(false, true),
             ..*request
         };
@@ -328,6 +266,21 @@ impl Refused {
         }
     }
 
+    fn no_proposal() -> Self {
+        Self::new(
+            NotifyType::NO_PROPOSAL_CHOSEN,
+            RejectReason::NoProposalChosen,
+        )
+    }
+
+    /// Nothing to report: the peer is told how to ask again.
+    fn retry(notify_type: NotifyType, data: &[u8]) -> Self {
+        Self {
+            notify: Some(Notify::new(notify_type, data)),
+            reason: None,
+        }
+    }
+
     fn invalid_syntax(reason: RejectReason) -> Self {
         Self::new(NotifyType::INVALID_SYNTAX, reason)
     }
@@ -340,14 +293,8 @@ impl Refused {
     }
 
     fn malformed(error: ParseError) -> Self {
-        let notify = match error {
-            ParseError::UnsupportedCriticalPayload { payload_type } => {
-                Notify::unsupported_critical_payload(payload_type)
-            }
-            _ => Notify::empty(NotifyType::INVALID_SYNTAX),
-        };
         Self {
-            notify: Some(notify),
+            notify: Some(Notify::malformed(error)),
             reason: Some(RejectReason::Malformed(error)),
         }
     }

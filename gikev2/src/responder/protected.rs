@@ -1,25 +1,27 @@
 //! Messages inside an IKE SA: windows, the state's legal requests, answers, and what time brings.
 
+use std::time::Duration;
+
 use crate::exchange::key_schedule::Role;
 use crate::exchange::message_id::Position;
 use crate::exchange::payloads::Payloads;
 use crate::exchange::protect::Opened;
 use crate::exchange::reassembly::Reassembly;
-use crate::exchange::retransmit::{Due, Outstanding};
+use crate::exchange::retransmit::{Asked, Due, Outstanding};
 use crate::wire::payload::Chain;
 use crate::wire::{
-    Delete, ExchangeType, Header, Message, Notify, NotifyType, ParseError, Payload, Protected,
-    WriteError,
+    Delete, ExchangeType, Field, Header, Message, Notify, NotifyType, ParseError, Payload,
+    Protected,
 };
 
-use super::ike_sa::{Asked, IkeSa, State};
+use super::ike_sa::{IkeSa, State};
 use super::{Arrival, Event, Fate, IkeSaHandle, Refusal, RejectReason, Responder, Turn};
 
 /// How long an IKE SA that is over still answers repetitions of its last request.
-const AFTERGLOW: std::time::Duration = std::time::Duration::from_secs(5);
+const AFTERGLOW: Duration = Duration::from_secs(5);
 
 /// Bounds what a request of ours may take, whatever the retransmission policy says.
-pub(super) const REQUEST_TIME: std::time::Duration = std::time::Duration::from_secs(120);
+const REQUEST_TIME: Duration = Duration::from_secs(120);
 
 /// Most octets collected of a fragmented message whose sender has not proven itself. Eight certificates of 4 KiB fit, more
 /// than the path to any authority in use takes.
@@ -80,12 +82,8 @@ impl Responder {
         if !sa.state.is_half_open() || found <= MOST_UNPROVEN_OCTETS {
             return Fate::Keep;
         }
-        let error = ParseError::Length {
-            field: "fragmented message",
-            offset: 0,
-            expected: "at most 32768 before authentication",
-            found,
-        };
+        let field = Field::at("fragmented message", 0);
+        let error = field.wrong_length("at most 32768 before authentication", found);
         self.reject(sa, RejectReason::Malformed(error));
         Fate::Remove
     }
@@ -108,11 +106,8 @@ impl Responder {
         };
         match header.exchange {
             ExchangeType::IKE_INTERMEDIATE => {
-                if sa
-                    .schedule
-                    .fold(Role::Initiator, header, flags, chain)
-                    .is_err()
-                {
+                let folded = sa.schedule.fold(Role::Initiator, header, flags, chain);
+                if folded.is_err() {
                     return Fate::Remove;
                 }
                 self.handle_intermediate(turn, sa, arrival, header, &request)
@@ -129,12 +124,8 @@ impl Responder {
             _ => {
                 // CREATE_CHILD_SA: there is nothing to create, and the IKE SA lives too short to be rekeyed.
                 sa.idle_until(turn.now + self.config.limits.idle_grace);
-                self.answer(
-                    sa,
-                    arrival,
-                    header,
-                    &[notification(NotifyType::NO_ADDITIONAL_SAS)],
-                )
+                let refusal = Payload::notification(NotifyType::NO_ADDITIONAL_SAS);
+                self.answer(sa, arrival, header, &[refusal])
             }
         }
     }
@@ -149,12 +140,7 @@ impl Responder {
         header: &Header,
         error: ParseError,
     ) -> Fate {
-        let notify = match error {
-            ParseError::UnsupportedCriticalPayload { payload_type } => {
-                Notify::unsupported_critical_payload(payload_type)
-            }
-            _ => Notify::empty(NotifyType::INVALID_SYNTAX),
-        };
+        let notify = Notify::malformed(error);
         let survives = notify.notify_type == NotifyType::UNSUPPORTED_CRITICAL_PAYLOAD
             && matches!(sa.state, State::Established);
         let fate = self.answer(sa, arrival, header, &[Payload::Notify(notify)]);
@@ -162,6 +148,22 @@ impl Responder {
         if !survives {
             self.end(turn, sa);
         }
+        fate
+    }
+
+    /// Answers INVALID_SYNTAX and ends the IKE SA.
+    pub(super) fn refuse_request(
+        &mut self,
+        turn: &Turn<'_>,
+        sa: &mut IkeSa,
+        arrival: Arrival,
+        header: &Header,
+        reason: RejectReason,
+    ) -> Fate {
+        let refusal = Payload::notification(NotifyType::INVALID_SYNTAX);
+        let fate = self.answer(sa, arrival, header, &[refusal]);
+        self.reject(sa, reason);
+        self.end(turn, sa);
         fate
     }
 
@@ -173,33 +175,15 @@ impl Responder {
         request: &Header,
         payloads: &[Payload],
     ) -> Fate {
-        match self.try_answer(sa, arrival, request.exchange, request.message_id, payloads) {
-            Ok(()) => Fate::Keep,
-            Err(_) => Fate::Remove,
-        }
-    }
-
-    /// As [`Self::answer`], for answers that may not fit.
-    pub(super) fn try_answer(
-        &mut self,
-        sa: &mut IkeSa,
-        arrival: Arrival,
-        exchange: ExchangeType,
-        message_id: u32,
-        payloads: &[Payload],
-    ) -> Result<(), WriteError> {
-        let datagrams = sa.answer(exchange, message_id, payloads)?;
+        let Ok(datagrams) = sa.answer(request, payloads) else {
+            return Fate::Remove;
+        };
         self.transmit(arrival, datagrams);
-        Ok(())
+        Fate::Keep
     }
 
     pub(super) fn reject(&mut self, sa: &IkeSa, reason: RejectReason) {
-        let identity = sa.identity.clone();
-        self.events.push_back(Event::Rejected {
-            remote: sa.arrival.remote,
-            identity,
-            reason,
-        });
+        self.report(sa.arrival.remote, sa.identity.clone(), reason);
     }
 
     /// Ends an IKE SA; for a while it still answers repetitions of the last request.
@@ -211,12 +195,10 @@ impl Responder {
 
     /// Asks the peer to delete the IKE SA.
     pub(super) fn close(&mut self, turn: &mut Turn<'_>, sa: &mut IkeSa) -> Fate {
-        if !matches!(sa.state, State::Established | State::Deciding(_)) {
-            return if matches!(sa.state, State::Closing | State::Over) {
-                Fate::Keep
-            } else {
-                Fate::Remove
-            };
+        match sa.state {
+            State::Established | State::Deciding(_) => {}
+            State::Closing | State::Over => return Fate::Keep,
+            State::KeyExchange(_) | State::Authentication => return Fate::Remove,
         }
         if sa.asked.is_some() {
             // One request at a time: the Delete has to wait, but not for ever.
@@ -228,26 +210,32 @@ impl Responder {
             }
             return Fate::Keep;
         }
-        let exchange = ExchangeType::INFORMATIONAL;
         let delete = [Payload::Delete(Delete::IkeSa)];
-        let Some((message_id, datagrams)) = sa.request(exchange, &delete) else {
+        let sent = self.ask(turn, sa, ExchangeType::INFORMATIONAL, &delete);
+        if sent.is_none() {
             return Fate::Remove;
-        };
+        }
+        sa.state = State::Closing;
+        Fate::Keep
+    }
+
+    /// Sends a request of our own and waits for its answer. `None` when it cannot be written.
+    pub(super) fn ask(
+        &mut self,
+        turn: &mut Turn<'_>,
+        sa: &mut IkeSa,
+        exchange: ExchangeType,
+        payloads: &[Payload],
+    ) -> Option<()> {
+        let (message_id, datagrams) = sa.request(exchange, payloads)?;
         self.transmit(sa.arrival, datagrams.clone());
-        let outstanding = Outstanding::new(
-            datagrams,
-            &self.config.retransmission,
-            turn.now,
-            turn.entropy,
-        );
         sa.asked = Some(Asked {
             exchange,
             message_id,
-            outstanding,
+            outstanding: Outstanding::new(datagrams, &self.config.retransmission, turn),
         });
-        sa.state = State::Closing;
         sa.deadline = turn.now + REQUEST_TIME;
-        Fate::Keep
+        Some(())
     }
 
     /// The peer's answer to a request of ours: a Delete or an inband rekey.
@@ -258,9 +246,8 @@ impl Responder {
         message: &Message<'_>,
     ) -> Fate {
         let header = message.header;
-        let expected = sa.asked.as_ref().is_some_and(|asked| {
-            (asked.message_id, asked.exchange) == (header.message_id, header.exchange)
-        });
+        let asked = sa.asked.as_ref();
+        let expected = asked.is_some_and(|asked| asked.is_answered_by(&header));
         // Every such answer is short: what is cut is none. The fragments that are being collected are a request's.
         if !expected || !matches!(message.protected, Some(Protected::Whole(_))) {
             return Fate::Keep;
@@ -315,9 +302,4 @@ impl Responder {
             }
         }
     }
-}
-
-/// A notification without data as a payload.
-pub(super) fn notification(notify_type: NotifyType) -> Payload {
-    Payload::Notify(Notify::empty(notify_type))
 }

@@ -2,19 +2,15 @@
 
 use std::time::Instant;
 
-use crate::Entropy;
+use crate::exchange::download::{key_download, wrapped};
 use crate::exchange::payloads::Payloads;
-use crate::keys::wrap;
+use crate::keys::wrap::WrapError;
 use crate::wire::idg::names_a_group;
-use crate::wire::{
-    DataKeyBag, Header, KeyBag, KeyDownload, MemberKeyBag, Notify, NotifyType, Payload, ProtocolId,
-    RekeyKeyBag, WrappedKey,
-};
-use crate::{Secret, exchange::key_schedule::KeySchedule};
+use crate::wire::{Header, KeyDownload, MemberKeyBag, Notify, NotifyType, Payload};
+use crate::{Entropy, Secret};
 
 use super::event::MOST_USED_TRAFFIC_KEYS;
 use super::ike_sa::{Deciding, IkeSa, State};
-use super::protected::notification;
 use super::{
     AnswerError, Arrival, Event, Fate, Grant, GrantKeys, IkeSaHandle, Refusal, RegistrationHandle,
     RegistrationRequest, RejectReason, RekeyKey, Responder, Turn,
@@ -35,36 +31,9 @@ impl Responder {
         entropy: &mut dyn Entropy,
     ) -> Result<(), AnswerError> {
         let mut sa = self.take_deciding(handle)?;
-        let mut turn = Turn {
-            now,
-            unix_time: 0,
-            entropy,
-        };
-        let State::Deciding(deciding) = &sa.state else {
-            return Err(AnswerError::Stale);
-        };
-        let mut payloads = deciding.proof.clone();
-        let (exchange, message_id) = (deciding.exchange, deciding.message_id);
-        let acknowledges = deciding.acknowledges;
-        let outcome = encode_keys(&sa.schedule, &grant).and_then(|download| {
-            let gsa = if sa.peer.ours {
-                grant.gsa
-            } else {
-                grant.gsa.without_private_attributes()
-            };
-            payloads.push(Payload::GroupSecurityAssociation(gsa));
-            payloads.push(Payload::KeyDownload(download));
-            if acknowledges {
-                let data = grant.registration_id.to_be_bytes();
-                payloads.push(Payload::Notify(Notify::new(
-                    NotifyType::GETVPN_REGISTRATION_ID,
-                    &data,
-                )));
-            }
-            let arrival = sa.arrival;
-            self.try_answer(&mut sa, arrival, exchange, message_id, &payloads)
-                .map_err(|_| AnswerError::Encoding)
-        });
+        let answer = admit(&mut sa, grant).ok_or(AnswerError::Encoding);
+        let outcome = answer.map(|datagrams| self.transmit(sa.arrival, datagrams));
+        let mut turn = Turn { now, entropy };
         let fate = match outcome {
             Ok(()) => {
                 sa.state = State::Established;
@@ -90,28 +59,15 @@ impl Responder {
         entropy: &mut dyn Entropy,
     ) -> Result<(), AnswerError> {
         let mut sa = self.take_deciding(handle)?;
-        let fate = self.refuse_registration(
-            &mut Turn {
-                now,
-                unix_time: 0,
-                entropy,
-            },
-            &mut sa,
-            refusal,
-        );
+        let fate = self.refuse_registration(&mut Turn { now, entropy }, &mut sa, refusal);
         self.settle(sa, fate);
         Ok(())
     }
 
     fn take_deciding(&mut self, handle: RegistrationHandle) -> Result<IkeSa, AnswerError> {
-        let open = self
-            .sas
-            .get(&handle.ike_sa)
-            .is_some_and(|sa| match &sa.state {
-                State::Deciding(deciding) => deciding.message_id == handle.message_id,
-                _ => false,
-            });
-        if !open {
+        let state = self.sas.get(&handle.ike_sa).map(|sa| &sa.state);
+        let message_id = handle.message_id;
+        if !matches!(state, Some(State::Deciding(it)) if it.request.message_id == message_id) {
             return Err(AnswerError::Stale);
         }
         self.sas.remove(&handle.ike_sa).ok_or(AnswerError::Stale)
@@ -128,20 +84,11 @@ impl Responder {
             return Fate::Keep;
         };
         let mut payloads = deciding.proof;
-        payloads.push(notification(refusal.notify_type()));
+        payloads.push(Payload::notification(refusal.notify_type()));
         sa.idle_until(turn.now + self.config.limits.idle_grace);
         let arrival = sa.arrival;
         self.reject(sa, RejectReason::Registration(refusal));
-        match self.try_answer(
-            sa,
-            arrival,
-            deciding.exchange,
-            deciding.message_id,
-            &payloads,
-        ) {
-            Ok(()) => Fate::Keep,
-            Err(_) => Fate::Remove,
-        }
+        self.answer(sa, arrival, &deciding.request, &payloads)
     }
 
     /// GSA_REGISTRATION on an established IKE SA.
@@ -154,13 +101,8 @@ impl Responder {
         request: Payloads,
     ) -> Fate {
         let (Some(group), Some(identity)) = (request.group.clone(), sa.identity.clone()) else {
-            return self.refuse_payload_set(
-                turn,
-                sa,
-                arrival,
-                header,
-                "GSA_REGISTRATION without IDg",
-            );
+            let reason = RejectReason::PayloadSet("GSA_REGISTRATION without IDg");
+            return self.refuse_request(turn, sa, arrival, header, reason);
         };
         let leaves = [
             NotifyType::NO_PROPOSAL_CHOSEN,
@@ -202,8 +144,7 @@ impl Responder {
         let acknowledges =
             sa.peer.ours && request.has_notify(NotifyType::GETVPN_REKEY_ACKNOWLEDGEMENT);
         sa.state = State::Deciding(Box::new(Deciding {
-            exchange: header.exchange,
-            message_id: header.message_id,
+            request: *header,
             proof,
             acknowledges,
         }));
@@ -255,58 +196,43 @@ impl Responder {
     }
 }
 
-/// Wraps the keys of a grant under the IKE SA's GSK_w.
-fn encode_keys(schedule: &KeySchedule, grant: &Grant) -> Result<KeyDownload, AnswerError> {
-    let default_key = schedule.key_wrap_key().map_err(|_| AnswerError::Encoding)?;
-    let wrapped = |key_id: u32, key: &Secret| {
-        wrap::wrap(&default_key, key.as_bytes())
-            .map(|encrypted| WrappedKey {
-                key_id,
-                kwk_id: 0,
-                encrypted,
-            })
-            .map_err(|_| AnswerError::Encoding)
+/// Seals the answer that carries a grant. `None` when it cannot be written.
+fn admit(sa: &mut IkeSa, grant: Grant) -> Option<Vec<Vec<u8>>> {
+    let State::Deciding(deciding) = &sa.state else {
+        return None;
     };
-    let GrantKeys {
-        rekey,
-        data,
-        plain_wrap_keys,
-        wrap_keys,
-        auth_key,
-        sender_ids,
-    } = &grant.keys;
-    let mut bags = Vec::new();
-    if let Some(rekey) = rekey {
-        let sa_key = match &rekey.key {
-            RekeyKey::Plain(key) => wrapped(0, key)?,
-            RekeyKey::Wrapped(key) => key.clone(),
-        };
-        bags.push(KeyBag::Rekey(RekeyKeyBag {
-            spi: rekey.spi,
-            sa_keys: vec![sa_key],
-            unknown: Vec::new(),
-        }));
+    let download = encode_keys(&sa.schedule.key_wrap_key().ok()?, grant.keys).ok()?;
+    let mut payloads = deciding.proof.clone();
+    payloads.push(sa.peer.policy(grant.gsa));
+    payloads.push(Payload::KeyDownload(download));
+    if deciding.acknowledges {
+        let data = grant.registration_id.to_be_bytes();
+        let notify = Notify::new(NotifyType::GETVPN_REGISTRATION_ID, &data);
+        payloads.push(Payload::Notify(notify));
     }
-    for (spi, key) in data {
-        let sa_key = wrapped(0, key)?;
-        bags.push(KeyBag::Data(DataKeyBag {
-            protocol: ProtocolId::ESP,
-            spi: *spi,
-            sa_key,
-            unknown: Vec::new(),
-        }));
+    let request = deciding.request;
+    sa.answer(&request, &payloads).ok()
+}
+
+/// Wraps the keys of a grant under the IKE SA's GSK_w.
+fn encode_keys(default_key: &Secret, keys: GrantKeys) -> Result<KeyDownload, WrapError> {
+    let mut rekey = None;
+    if let Some(grant) = keys.rekey {
+        let sa_key = match grant.key {
+            RekeyKey::Plain(key) => wrapped(default_key, 0, &key)?,
+            RekeyKey::Wrapped(key) => key,
+        };
+        rekey = Some((grant.spi, vec![sa_key]));
     }
     let mut member = MemberKeyBag {
-        wrap_keys: wrap_keys.clone(),
-        auth_key: auth_key.clone(),
-        sender_ids: sender_ids.clone(),
+        wrap_keys: keys.wrap_keys,
+        auth_key: keys.auth_key,
+        sender_ids: keys.sender_ids,
         unknown: Vec::new(),
     };
-    for (key_id, key) in plain_wrap_keys {
-        member.wrap_keys.push(wrapped(*key_id, key)?);
+    for (key_id, key) in &keys.plain_wrap_keys {
+        member.wrap_keys.push(wrapped(default_key, *key_id, key)?);
     }
-    if member != MemberKeyBag::default() {
-        bags.push(KeyBag::Member(member));
-    }
-    Ok(KeyDownload { bags })
+    let data = keys.data.iter().map(|(spi, key)| (*spi, key));
+    key_download(default_key, rekey, data, member)
 }

@@ -95,14 +95,9 @@ impl From<WrapError> for KeyTreeError {
     }
 }
 
-struct Node {
-    key_id: u32,
-    key: Secret,
-}
-
 /// The tree of one group.
 pub struct KeyTree {
-    nodes: BTreeMap<Position, Node>,
+    nodes: BTreeMap<Position, TreeNode>,
     next_key_id: u32,
 }
 
@@ -142,11 +137,7 @@ impl KeyTree {
                 && node.key_id < next_key_id
                 && node.key.as_bytes().len() == KEY_LENGTH
                 && key_ids.insert(node.key_id);
-            let node_entry = Node {
-                key_id: node.key_id,
-                key: node.key,
-            };
-            if !acceptable || tree.nodes.insert(node.position, node_entry).is_some() {
+            if !acceptable || tree.nodes.insert(node.position, node).is_some() {
                 return Err(KeyTreeError::Malformed);
             }
         }
@@ -299,13 +290,8 @@ impl KeyTree {
             self.nodes.remove(position);
         }
         for node in &change.created {
-            self.nodes.insert(
-                node.position,
-                Node {
-                    key_id: node.key_id,
-                    key: node.key.duplicate(),
-                },
-            );
+            let key = node.key.duplicate();
+            self.nodes.insert(node.position, TreeNode { key, ..*node });
         }
         self.next_key_id = change.next_key_id;
         Ok(())
@@ -378,7 +364,7 @@ impl KeyTree {
 }
 
 /// `key` under the key of `under`.
-fn wrapped(key_id: u32, key: &Secret, under: &Node) -> Result<WrappedKey, KeyTreeError> {
+fn wrapped(key_id: u32, key: &Secret, under: &TreeNode) -> Result<WrappedKey, KeyTreeError> {
     Ok(WrappedKey {
         key_id,
         kwk_id: under.key_id,

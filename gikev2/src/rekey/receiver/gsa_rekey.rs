@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use crate::Secret;
 use crate::crypto::PublicKey;
 use crate::exchange::delivery::Deletes;
-use crate::rekey::content::{self, Content};
+use crate::exchange::payloads::Payloads;
+use crate::rekey::content;
 use crate::rekey::rekey_sa::{Authentic, Step};
 use crate::rekey::{RekeyError, acknowledgement};
 use crate::wire::{ExchangeType, GroupSecurityAssociation, Header, Message, Notify, RekeySpi, Spi};
@@ -92,22 +93,15 @@ impl Receiver {
         }
         let spi = RekeySpi::from_header(&header);
         let announced = self.announced.contains(&spi);
-        let index = self
-            .sas
-            .iter()
-            .position(|sa| sa.spi == spi)
-            .ok_or(RekeyError::UnknownSpi { announced })?;
+        let unknown = || RekeyError::UnknownSpi { announced };
+        let index = self.sas.iter().position(|sa| sa.spi == spi);
+        let index = index.ok_or_else(unknown)?;
         let parsed = Message::parse(message).map_err(RekeyError::Malformed)?;
         if !parsed.clear.is_empty() {
             return Err(RekeyError::Header);
         }
-        let sa = self
-            .sas
-            .get_mut(index)
-            .ok_or(RekeyError::UnknownSpi { announced })?;
-        if sa.expires <= now {
-            return Err(RekeyError::UnknownSpi { announced });
-        }
+        let sa = self.sas.get_mut(index).filter(|sa| sa.expires > now);
+        let sa = sa.ok_or_else(unknown)?;
         match sa.authenticate(now, &parsed, message)? {
             Step::Incomplete => Ok(Received::Incomplete),
             Step::Duplicate {
@@ -133,30 +127,16 @@ impl Receiver {
         let sa = self.sas.get(index).ok_or(RekeyError::Header)?;
         let (spi, message_id) = (sa.spi, authentic.message_id);
         let new_signer = authentic.new_signer.then(|| sa.auth_key.clone());
-        let Content {
-            gsa,
-            data,
-            new_rekey_sa,
-            new_path,
-            auth_key,
-            next_auth_key,
-            deletes,
-            deleted_rekey_sas,
-            notifies,
-        } = match content::read(
-            now,
-            sa,
-            &self.working_key_path,
-            &authentic.chain,
-            self.private,
-        ) {
+        let (path, chain) = (&self.working_key_path, &authentic.chain);
+        let content = match content::read(now, sa, path, chain, self.private) {
             Err(error @ (RekeyError::Content(_) | RekeyError::Excluded(_))) => {
-                self.refused_policy = content::stated_policy(&authentic.chain, self.private);
+                let stated = Payloads::read(chain, self.private).ok();
+                self.refused_policy = stated.and_then(|payloads| payloads.policy);
                 return Err(error);
             }
             read => read?,
         };
-        if let (Some(gsa), Some(ours_ms)) = (&gsa, pseudotime_ms)
+        if let (Some(gsa), Some(ours_ms)) = (&content.gsa, pseudotime_ms)
             && let Err(error) = check_age(gsa, ours_ms)
         {
             // Our own time may be wrong, and is about to be set right: then a copy of the message is good. Who held it back
@@ -174,35 +154,35 @@ impl Receiver {
         if let Some(sa) = self.sas.get_mut(index) {
             sa.acknowledge_last(now);
         }
-        if let Some(gsa) = &gsa {
+        if let Some(gsa) = &content.gsa {
             self.note_announcements(gsa);
         }
-        if let Some(path) = new_path {
+        if let Some(path) = content.new_path {
             self.working_key_path = path;
         }
-        if let Some(auth_key) = auth_key.or(new_signer) {
+        if let Some(auth_key) = content.auth_key.or(new_signer) {
             self.sign_by(&auth_key);
         }
-        let new_rekey = new_rekey_sa.as_ref().map(|sa| sa.spi);
-        if let Some(new) = new_rekey_sa {
+        let new_rekey = content.new_rekey_sa.as_ref().map(|sa| sa.spi);
+        if let Some(new) = content.new_rekey_sa {
             self.install(now, new);
         }
         // Every policy repeats what is announced; one without it takes it back.
-        if gsa.is_some() {
+        if content.gsa.is_some() {
             for sa in &mut self.sas {
-                sa.next_auth_key.clone_from(&next_auth_key);
+                sa.next_auth_key.clone_from(&content.next_auth_key);
             }
         }
-        self.retire(now, &deletes, &deleted_rekey_sas);
+        self.retire(now, &content.deletes, &content.deleted_rekey_sas);
         let acknowledgement = self.acknowledge(spi, message_id);
         Ok(Received::Accepted(Box::new(Accepted {
             spi,
             message_id,
-            gsa,
-            data,
+            gsa: content.gsa,
+            data: content.data,
             new_rekey,
-            deletes,
-            notifies,
+            deletes: content.deletes,
+            notifies: content.notifies,
             acknowledgement,
         })))
     }
