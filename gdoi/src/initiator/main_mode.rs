@@ -101,21 +101,17 @@ impl Initiator {
                 };
             }
             State::Opening(MainMode::Proving(proving)) => {
-                self.state = match self.read_proof(&proving, header, message) {
-                    Some((peer, last)) => {
-                        self.outstanding = None;
-                        State::Established(Box::new(Association {
-                            phase1: Phase1::new(proving.keys.protection, last, peer),
-                            end: self.end_of_phase1(turn.now),
-                            pull: None,
-                        }))
-                    }
-                    None => State::Opening(MainMode::Proving(proving)),
+                let Some((peer, last)) = self.read_proof(&proving, header, message) else {
+                    self.state = State::Opening(MainMode::Proving(proving));
+                    return;
                 };
-                if matches!(self.state, State::Established(_)) {
-                    let group = self.config.group.clone();
-                    self.register(turn.now, group, turn.entropy);
-                }
+                self.outstanding = None;
+                self.state = State::Established(Box::new(Association {
+                    phase1: Phase1::new(proving.keys.protection, last, peer),
+                    end: self.end_of_phase1(turn.now),
+                    pull: None,
+                }));
+                self.register(turn.now, self.config.group.clone(), turn.entropy);
             }
             other => self.state = other,
         }
@@ -207,7 +203,7 @@ impl Initiator {
     fn prove(&mut self, turn: &mut Turn<'_>, mut proving: Proving, nat: nat::Found) {
         self.nat = nat;
         if let Some(port) = self.config.nat_traversal_port
-            && (nat.peer || nat.ourselves)
+            && nat.any()
         {
             self.local.set_port(port);
             self.remote.set_port(NAT_TRAVERSAL_PORT);
@@ -237,18 +233,14 @@ impl Initiator {
         header: &Header,
         message: &[u8],
     ) -> Option<(Identification, Iv)> {
-        let Proving {
-            keys,
-            exchanged,
-            iv,
-        } = proving;
+        let (keys, exchanged, iv) = (&proving.keys, &proving.exchanged, proving.iv);
         let named = |identity: &Identification| {
             phase1::is_address_of(identity, self.remote.ip())
                 || self.config.key_server_identities.contains(identity)
         };
         let Some(own) = &self.config.certificate else {
             let (identity, last) =
-                read_proof(keys, Role::Responder, exchanged, *iv, header, message).ok()??;
+                read_proof(keys, Role::Responder, exchanged, iv, header, message).ok()??;
             // Behind a NAT it says an address that we do not know. The key is that of the one that we do.
             let address = matches!(
                 identity.id_type,
@@ -256,7 +248,7 @@ impl Initiator {
             );
             return (named(&identity) || (self.nat.peer && address)).then_some((identity, last));
         };
-        let opened = keys.protection.open(header, *iv, message)?;
+        let opened = keys.protection.open(header, iv, message)?;
         let payloads = opened.payloads().ok()?;
         let unix_time = self.config.unix_time;
         let proven = own.verify(keys, Role::Responder, exchanged, &payloads, unix_time);

@@ -16,7 +16,9 @@ pub use crate::registration::Registration;
 pub use config::Config;
 pub use event::{Event, InitiatorError};
 
+use gikev2::exchange::Turn;
 use gikev2::exchange::datagram::{with_marker, without_marker};
+use gikev2::exchange::retransmit::{Due, Outstanding};
 use gikev2::wire::{IkeSpi, WriteError};
 use gikev2::{Entropy, Transmit};
 
@@ -37,7 +39,7 @@ pub struct Initiator {
     remote: SocketAddr,
     cookies: Cookies,
     state: State,
-    outstanding: Option<Outstanding>,
+    outstanding: Option<Asked>,
     /// What an unauthenticated notification claimed. Good for an error message only.
     notified: Option<NotifyType>,
     nat: nat::Found,
@@ -68,19 +70,11 @@ struct Association {
 }
 
 /// The message that waits for its answer. Until then the same octets are repeated, at growing intervals.
-struct Outstanding {
+struct Asked {
     exchange: ExchangeType,
     /// Its place in the exchange.
     number: u8,
-    message: Vec<u8>,
-    repetitions: u32,
-    deadline: Instant,
-}
-
-/// What the caller lends for one call.
-struct Turn<'a> {
-    now: Instant,
-    entropy: &'a mut dyn Entropy,
+    outstanding: Outstanding,
 }
 
 impl Initiator {
@@ -159,30 +153,26 @@ impl Initiator {
         if self.poll_timeout().is_none_or(|(due, _)| now < due) {
             return;
         }
+        let Some(asked) = &mut self.outstanding else {
+            self.close(entropy);
+            return self.events.push_back(Event::Deleted);
+        };
         let policy = &self.config.retransmission;
-        match &mut self.outstanding {
-            Some(waiting) if waiting.repetitions < policy.repetitions => {
-                waiting.repetitions += 1;
-                waiting.deadline = now + policy.wait(waiting.repetitions, entropy);
-                let message = waiting.message.clone();
+        if asked.outstanding.handle_timeout(policy, now, entropy) == Due::Repeat {
+            for message in asked.outstanding.datagrams() {
                 self.transmit(message);
             }
-            Some(waiting) => {
-                let error = match self.refused_proof.clone() {
-                    Some(refused) => InitiatorError::KeyServerProof(refused),
-                    None => InitiatorError::NoAnswer {
-                        exchange: waiting.exchange,
-                        message: waiting.number,
-                        notified: self.notified,
-                    },
-                };
-                self.fail(&mut Turn { now, entropy }, error);
-            }
-            None => {
-                self.close(entropy);
-                self.events.push_back(Event::Deleted);
-            }
+            return;
         }
+        let error = match self.refused_proof.clone() {
+            Some(refused) => InitiatorError::KeyServerProof(refused),
+            None => InitiatorError::NoAnswer {
+                exchange: asked.exchange,
+                message: asked.number,
+                notified: self.notified,
+            },
+        };
+        self.fail(&mut Turn { now, entropy }, error);
     }
 
     /// The next datagram to send.
@@ -198,7 +188,7 @@ impl Initiator {
     /// When [`Self::handle_timeout`] is due, and why.
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
         match (&self.outstanding, &self.state) {
-            (Some(waiting), _) => Some((waiting.deadline, "retransmission")),
+            (Some(asked), _) => Some((asked.outstanding.deadline(), "retransmission")),
             (None, State::Established(association)) => Some((association.end, "end of phase 1")),
             _ => None,
         }
@@ -279,12 +269,10 @@ impl Initiator {
             return self.fail(turn, error);
         };
         self.transmit(message.clone());
-        self.outstanding = Some(Outstanding {
+        self.outstanding = Some(Asked {
             exchange,
             number,
-            message,
-            repetitions: 0,
-            deadline: turn.now + self.config.retransmission.wait(0, turn.entropy),
+            outstanding: Outstanding::new(vec![message], &self.config.retransmission, turn),
         });
     }
 

@@ -159,14 +159,10 @@ impl Initiator {
             return;
         };
         let protection = &association.phase1.protection;
-        let mut pull = match association.pull.take() {
-            Some(pull) if pull.step != Step::Offered && pull.message_id == header.message_id => {
-                pull
-            }
-            other => {
-                association.pull = other;
-                return;
-            }
+        let waits =
+            |pull: &mut Pull| pull.step != Step::Offered && pull.message_id == header.message_id;
+        let Some(mut pull) = association.pull.take_if(waits) else {
+            return;
         };
         let opened = protection.open(header, pull.iv, message);
         let opened = opened.filter(|_| header.cookies == protection.cookies);

@@ -1,20 +1,12 @@
 //! Keys and proofs of phase 1 (RFC 2409 §5).
 
 use gikev2::Secret;
+pub(crate) use gikev2::exchange::Role;
 
 use super::proposal::Proposal;
 use super::protection::Protection;
 use crate::crypto::{BLOCK, CbcKey, HashAlgorithm, Iv};
 use crate::wire::Cookies;
-
-/// One end of phase 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
-    /// The member.
-    Initiator,
-    /// The key server.
-    Responder,
-}
 
 /// What main mode exchanged in clear.
 pub(crate) struct Exchanged {
@@ -113,14 +105,8 @@ impl Keys {
             Role::Initiator => ((member, cookies.initiator), (server, cookies.responder)),
             Role::Responder => ((server, cookies.responder), (member, cookies.initiator)),
         };
-        let parts: [&[u8]; 6] = [
-            own.0,
-            other.0,
-            &own.1.0,
-            &other.1.0,
-            &exchanged.offer,
-            identity,
-        ];
+        let offer = &exchanged.offer;
+        let parts: [&[u8]; 6] = [own.0, other.0, &own.1.0, &other.1.0, offer, identity];
         self.protection.hash.hmac(self.skeyid.as_bytes(), &parts)
     }
 

@@ -4,6 +4,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+pub(crate) use gikev2::exchange::nat::Found;
 use gikev2::wire::WriteError;
 
 use crate::crypto::HashAlgorithm;
@@ -18,13 +19,6 @@ pub(super) const VENDOR_ID: [u8; 16] = [
 pub(crate) fn is_announced(payloads: &Payloads<'_>) -> bool {
     let mut vendor_ids = payloads.bodies(PayloadType::VENDOR_ID);
     vendor_ids.any(|id| id == VENDOR_ID)
-}
-
-/// Which ends are behind a NAT.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Found {
-    pub(crate) peer: bool,
-    pub(crate) ourselves: bool,
 }
 
 /// Both ends of main mode as one of them sees them.

@@ -93,21 +93,14 @@ impl Responder {
         message: &[u8],
     ) -> Result<(Chosen, Phase1Offer), RejectReason> {
         let key = self.config.pre_shared_keys.key(address.to_canonical());
-        let methods = [
-            (
-                Method::PreSharedKey,
-                key.map(drop).ok_or(RejectReason::UnknownAddress),
-            ),
-            (
-                Method::Signature,
-                (self.config.certificate.as_ref().map(drop)).ok_or(RejectReason::NoCertificate),
-            ),
-        ];
+        let key = key.map(drop).ok_or(RejectReason::UnknownAddress);
+        let own = self.config.certificate.as_ref();
+        let own = own.map(drop).ok_or(RejectReason::NoCertificate);
         let payloads = clear_payloads(header, message)?;
         let payload = payloads.one(PayloadType::SECURITY_ASSOCIATION)?;
         let offer = Phase1Offer::parse(&payload)?;
         let mut missing = None;
-        for (method, possible) in methods {
+        for (method, possible) in [(Method::PreSharedKey, key), (Method::Signature, own)] {
             let choice = phase1::choose(&offer, &self.config.proposals, method);
             match (choice, possible) {
                 (None, _) => {}
@@ -265,18 +258,16 @@ impl Responder {
         let keys = Keys::new(proposal, pre_shared_key, &shared, &exchanged)
             .ok_or(RejectReason::KeyExchange)?;
         let iv = keys.first_iv(&exchanged);
-        Ok((
-            answer,
-            Unproven {
-                proposal,
-                method,
-                behind_nat: discovery.is_some_and(|it| it.compare(&payloads).peer),
-                chains_left: MOST_CHAINS,
-                keys,
-                exchanged,
-                iv,
-            },
-        ))
+        let unproven = Unproven {
+            proposal,
+            method,
+            behind_nat: discovery.is_some_and(|it| it.compare(&payloads).peer),
+            chains_left: MOST_CHAINS,
+            keys,
+            exchanged,
+            iv,
+        };
+        Ok((answer, unproven))
     }
 
     /// Counts an association whose member has just proven itself among those that are up.

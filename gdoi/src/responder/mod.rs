@@ -20,6 +20,7 @@ pub use event::{
     AnswerError, AssociationHandle, Event, RegistrationHandle, RegistrationRequest, RejectReason,
 };
 
+use gikev2::exchange::Turn;
 use gikev2::exchange::datagram::Arrival;
 use gikev2::responder::half_open::HalfOpen;
 use gikev2::responder::peers::Peers;
@@ -29,7 +30,7 @@ use gikev2::{Entropy, Transmit};
 use crate::phase1::{Credentials, Said};
 use crate::wire::{ExchangeType, Header};
 
-use association::{Association, Established, Name, State};
+use association::{Association, Name, State};
 
 /// All phase 1 associations of a key server.
 pub struct Responder {
@@ -46,12 +47,6 @@ pub struct Responder {
     timers: BTreeSet<(Instant, IkeSpi)>,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
-}
-
-/// What the caller lends for one call.
-struct Turn<'a> {
-    now: Instant,
-    entropy: &'a mut dyn Entropy,
 }
 
 /// Whether an association lives on.
@@ -158,40 +153,28 @@ impl Responder {
         let State::Established(established) = &mut association.state else {
             return Fate::Keep;
         };
-        let (authentic, fate) = match header.exchange {
+        let mut fate = Fate::Keep;
+        let authentic = match header.exchange {
             ExchangeType::GROUPKEY_PULL => {
-                let authentic = self.handle_pull(turn, established, arrival, header, message);
-                (authentic, Fate::Keep)
+                self.handle_pull(turn, established, arrival, header, message)
             }
             ExchangeType::INFORMATIONAL => {
-                self.handle_informational(turn, established, arrival, header, message)
+                let said = established.phase1.hear(header, message, turn.entropy);
+                let authentic = said.is_some();
+                match said {
+                    Some(Said::Deleted) => fate = Fate::Remove,
+                    Some(Said::AreYouThere(answer)) => self.transmit(arrival, answer),
+                    Some(Said::Notified(_)) | None => {}
+                }
+                authentic
             }
-            _ => (false, Fate::Keep),
+            _ => false,
         };
         if authentic {
             association.arrival = arrival;
             association.deadline = turn.now + self.config.limits.idle;
         }
         fate
-    }
-
-    fn handle_informational(
-        &mut self,
-        turn: &mut Turn<'_>,
-        established: &mut Established,
-        arrival: Arrival,
-        header: &Header,
-        message: &[u8],
-    ) -> (bool, Fate) {
-        match established.phase1.hear(header, message, turn.entropy) {
-            None => (false, Fate::Keep),
-            Some(Said::Deleted) => (true, Fate::Remove),
-            Some(Said::Notified(_)) => (true, Fate::Keep),
-            Some(Said::AreYouThere(answer)) => {
-                self.transmit(arrival, answer);
-                (true, Fate::Keep)
-            }
-        }
     }
 
     /// Does what is due at `now`: members of idle associations are told that these end.

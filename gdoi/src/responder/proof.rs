@@ -44,16 +44,9 @@ impl Responder {
         header: &Header,
         message: &[u8],
     ) -> Result<Proven, RejectReason> {
-        let (keys, exchanged) = (&unproven.keys, &unproven.exchanged);
+        let (keys, exchanged, iv) = (&unproven.keys, &unproven.exchanged, unproven.iv);
         // With another pre-shared key the message decrypts to anything, so what is wrong with it says nothing.
-        let proven = read_proof(
-            keys,
-            Role::Initiator,
-            exchanged,
-            unproven.iv,
-            header,
-            message,
-        );
+        let proven = read_proof(keys, Role::Initiator, exchanged, iv, header, message);
         let proven = proven.ok().flatten();
         let (claimed, last) = proven.ok_or(RejectReason::Authentication)?;
         let address = arrival.remote.ip().to_canonical();

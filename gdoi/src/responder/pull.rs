@@ -86,14 +86,12 @@ impl Responder {
             request: Request::new(message),
         });
         let payloads = opened.payloads()?;
-        payloads.only(
-            &[
-                PayloadType::HASH,
-                PayloadType::NONCE,
-                PayloadType::IDENTIFICATION,
-            ],
-            "HASH, nonce or ID",
-        )?;
+        let allowed = [
+            PayloadType::HASH,
+            PayloadType::NONCE,
+            PayloadType::IDENTIFICATION,
+        ];
+        payloads.only(&allowed, "HASH, nonce or ID")?;
         pull.nonces = phase1::nonce(&payloads)?.to_vec();
         let group = payloads.identification()?;
         pull.step = Step::Asked;
@@ -137,10 +135,8 @@ impl Responder {
         let opened = opened.ok_or(RejectReason::Authentication)?;
         let payloads = protection.verified(header.message_id, &pull.nonces, &opened);
         let payloads = payloads.ok_or(RejectReason::Authentication)?;
-        payloads.only(
-            &[PayloadType::HASH, PayloadType::GROUP_ASSOCIATED_POLICY],
-            "HASH or GAP",
-        )?;
+        let allowed = [PayloadType::HASH, PayloadType::GROUP_ASSOCIATED_POLICY];
+        payloads.only(&allowed, "HASH or GAP")?;
         let wishes = payloads.at_most_one(PayloadType::GROUP_ASSOCIATED_POLICY)?;
         let wishes = wishes.as_ref().map(GroupAssociatedPolicy::parse);
         let sender_ids = wishes.transpose()?.and_then(|wishes| wishes.sender_ids);
