@@ -8,7 +8,7 @@ use crate::conditions::{Finding, READY, STALLED, conditions, turned, whole_secon
 use crate::events::{self, Notice};
 use crate::group::name;
 use crate::policy::revision;
-use crate::rejection::{Reason, Rejection};
+use crate::rejection::Rejection;
 
 /// The group took it into its policy.
 pub const ACCEPTED: &str = "Accepted";
@@ -100,10 +100,7 @@ fn refuse(findings: &mut Vec<Finding>, rejection: &Rejection, message: String) {
     findings.push(Finding::new(READY, false, reason, message.clone()));
     findings.push(Finding::new(ACCEPTED, false, reason, message.clone()));
     // Another object may come or change; only these never do by themselves.
-    if matches!(
-        rejection.reason,
-        Reason::GroupNotFound | Reason::InvalidReference
-    ) {
+    if rejection.is_of_reference() {
         findings.push(Finding::new(STALLED, true, "InvalidReference", message));
     }
 }

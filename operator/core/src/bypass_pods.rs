@@ -1,6 +1,5 @@
 //! Pods that a member talks to unencrypted: first labels, then addresses, then flows as they stand in its configuration.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crds::v1alpha1::{
@@ -9,12 +8,11 @@ use crds::v1alpha1::{
 use ipnet::IpNet;
 
 use crate::labels;
+pub use crate::labels::Labels;
+use crate::lists::join;
 
 /// Most networks that one flow becomes. Each is a rule in the pod's kernel.
 const MOST_NETWORKS: usize = 256;
-
-/// Labels by their names.
-pub type Labels = BTreeMap<String, String>;
 
 /// Pods of one namespace, as the API server is asked for them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -65,11 +63,8 @@ fn fits(selector: &LabelSelector, labels: &Labels) -> bool {
 fn written(selector: &LabelSelector) -> String {
     let equal = selector.match_labels.iter();
     let expressions = selector.match_expressions.iter().map(expression);
-    let all: Vec<String> = equal
-        .map(|(label, value)| format!("{label}={value}"))
-        .chain(expressions)
-        .collect();
-    all.join(",")
+    let equal = equal.map(|(label, value)| format!("{label}={value}"));
+    join(equal.chain(expressions), ",")
 }
 
 fn expression(expression: &LabelExpression) -> String {

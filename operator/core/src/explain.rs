@@ -8,9 +8,7 @@ use crds::policy::{Action, GroupPolicy, Rule, SecurityAssociationPolicy};
 /// A packet, by what rules compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flow {
-    /// Where it comes from.
     pub source: IpAddr,
-    /// Where it goes to.
     pub destination: IpAddr,
     pub protocol: u8,
     /// Source and destination port, where the protocol has them.

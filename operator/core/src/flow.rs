@@ -7,10 +7,8 @@ use ipnet::IpNet;
 /// A value that no admission rule lets through; the field is named by the caller.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ValueError {
-    /// Not a prefix.
     #[error("`{0}` must be a CIDR without host bits, for example '10.0.0.0/8'")]
     Prefix(String),
-    /// Not a port or range of ports.
     #[error("`{0}` must be a port or a range of ports such as '16384-32767'")]
     Ports(String),
 }

@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::expand::{both_ways, covers, entries};
 use crate::labels;
+use crate::rejection::Refuse as _;
 pub use crate::rejection::{Reason, Rejection};
 use crate::warnings::{Object, policy_warnings};
 
@@ -63,22 +64,14 @@ pub fn validate<'a>(
         return Err(vec![rejection]);
     }
     if spec.key_servers_from.is_some() && spec.authorization.mode == AuthorizationMode::Disabled {
-        return Err(vec![refuse_group(
-            group,
-            "spec.authorization.mode",
-            Reason::AuthorizationRequired,
-            "may not be 'Disabled' when `keyServersFrom` is set; say who may join this group",
-        )]);
+        let message =
+            "may not be 'Disabled' when `keyServersFrom` is set; say who may join this group";
+        let (field, reason) = ("spec.authorization.mode", Reason::AuthorizationRequired);
+        return Err(vec![group.refuse(field, reason, message)]);
     }
     let mut candidates: Vec<&SecurityAssociation> = associations
         .into_iter()
-        .filter(|association| {
-            names_group(
-                &association.metadata,
-                &association.spec.group_ref.name,
-                group,
-            )
-        })
+        .filter(|it| names_group(&it.metadata, &it.spec.group_ref.name, group))
         .collect();
     // A stable sort: files keep their order, objects of a cluster are sorted by age.
     candidates.sort_by_cached_key(|association| age(&association.metadata));
@@ -101,12 +94,8 @@ pub fn validate<'a>(
     }
     keep_reachable(&mut validated, accepted);
     if validated.associations.is_empty() {
-        let mut errors = vec![refuse_group(
-            group,
-            "spec",
-            Reason::NoSecurityAssociations,
-            "no SecurityAssociation is accepted for this group; create one whose `groupRef` names it; until then members keep the rules that they have",
-        )];
+        let message = "no SecurityAssociation is accepted for this group; create one whose `groupRef` names it; until then members keep the rules that they have";
+        let mut errors = vec![group.refuse("spec", Reason::NoSecurityAssociations, message)];
         errors.append(&mut validated.rejections);
         return Err(errors);
     }
@@ -117,15 +106,12 @@ pub fn validate<'a>(
 fn key_servers_as_members(group: &GetVpnGroup) -> Option<Rejection> {
     let annotations = &group.spec.key_servers.as_ref()?.pod_metadata.annotations;
     let named = annotations.get(labels::GROUP_MEMBERS)?;
-    Some(refuse_group(
-        group,
-        "spec.keyServers.podMetadata.annotations",
-        Reason::InvalidValue,
-        &format!(
-            "`{}: {named}` would make the key servers members; a key server cannot be a member",
-            labels::GROUP_MEMBERS
-        ),
-    ))
+    let message = format!(
+        "`{}: {named}` would make the key servers members; a key server cannot be a member",
+        labels::GROUP_MEMBERS
+    );
+    let field = "spec.keyServers.podMetadata.annotations";
+    Some(group.refuse(field, Reason::InvalidValue, message))
 }
 
 /// Whether an object with this metadata that refers to `name` means `group`.
@@ -154,36 +140,6 @@ pub(crate) fn name(metadata: &ObjectMeta) -> String {
     metadata.name.clone().unwrap_or_default()
 }
 
-pub(crate) fn refuse_group(
-    group: &GetVpnGroup,
-    field: &str,
-    reason: Reason,
-    message: &str,
-) -> Rejection {
-    Rejection {
-        kind: "GetVpnGroup",
-        name: name(&group.metadata),
-        field: field.to_owned(),
-        reason,
-        message: message.to_owned(),
-    }
-}
-
-fn refuse(
-    association: &SecurityAssociation,
-    field: &str,
-    reason: Reason,
-    message: String,
-) -> Rejection {
-    Rejection {
-        kind: "SecurityAssociation",
-        name: name(&association.metadata),
-        field: field.to_owned(),
-        reason,
-        message,
-    }
-}
-
 /// What an object becomes and what is used with it, if it fits beside those accepted already.
 fn judge<'a>(
     group: &GetVpnGroup,
@@ -198,19 +154,14 @@ fn judge<'a>(
             spec.order,
             name(&other.association.metadata)
         );
-        return Err(refuse(
-            association,
-            "spec.order",
-            Reason::OrderConflict,
-            message,
-        ));
+        return Err(association.refuse("spec.order", Reason::OrderConflict, message));
     }
     check_lifetime(group, association)?;
     let mut rules = Vec::new();
     for (index, rule) in spec.rules.iter().enumerate() {
         let expanded = both_ways(rule).map_err(|(field, error)| {
             let field = format!("spec.rules[{index}].{field}");
-            refuse(association, &field, Reason::InvalidValue, error.to_string())
+            association.refuse(&field, Reason::InvalidValue, error.to_string())
         })?;
         if expanded.iter().any(|rule| rule.action == Action::Permit) {
             used.permits += 1;
@@ -251,12 +202,7 @@ fn judge<'a>(
             let message = format!(
                 "with this object there would be {count} {what}, at most {most} are allowed; {remedy}"
             );
-            return Err(refuse(
-                association,
-                "spec.rules",
-                Reason::LimitExceeded,
-                message,
-            ));
+            return Err(association.refuse("spec.rules", Reason::LimitExceeded, message));
         }
     }
     Ok((Expanded { association, rules }, used))
@@ -282,12 +228,7 @@ fn check_lifetime(group: &GetVpnGroup, association: &SecurityAssociation) -> Res
         )
     };
     let conflict = |message| {
-        Err(refuse(
-            association,
-            "spec.lifetimeSeconds",
-            Reason::LifetimeConflict,
-            message,
-        ))
+        Err(association.refuse("spec.lifetimeSeconds", Reason::LifetimeConflict, message))
     };
     if lifetime <= shortest {
         return conflict(format!(
@@ -313,15 +254,9 @@ fn keep_reachable<'a>(validated: &mut ValidatedGroup<'a>, accepted: BTreeMap<i32
         let mut warnings = Vec::new();
         let mut reachable = false;
         for rule in &rules {
-            let hiders: Vec<_> = rule
-                .iter()
-                .map(|part| {
-                    before
-                        .iter()
-                        .chain(&own)
-                        .find(|(_, earlier)| covers(earlier, part))
-                })
-                .collect();
+            let earlier = || before.iter().chain(&own);
+            let hider = |part| earlier().find(|(_, earlier)| covers(earlier, part));
+            let hiders: Vec<_> = rule.iter().map(hider).collect();
             let hidden = hiders.iter().all(Option::is_some);
             let denied = hiders
                 .iter()
@@ -340,32 +275,20 @@ fn keep_reachable<'a>(validated: &mut ValidatedGroup<'a>, accepted: BTreeMap<i32
             own.extend(rule.iter().map(|part| (owner.clone(), part.clone())));
         }
         if reachable {
-            validated
-                .warnings
-                .extend(warnings.into_iter().map(|message| (owner.clone(), message)));
+            let warnings = warnings.into_iter().map(|message| (owner.clone(), message));
+            validated.warnings.extend(warnings);
             validated.associations.push(association);
             before.append(&mut own);
-            taken.push(owner);
+            let rules = rules.concat();
+            taken.push(Object { name: owner, rules });
         } else {
             let message = format!(
                 "no rule with `action` 'Permit' can match: {}",
                 warnings.join("; ")
             );
-            validated
-                .rejections
-                .push(refuse(association, "spec.rules", Reason::Shadowed, message));
+            let rejection = association.refuse("spec.rules", Reason::Shadowed, message);
+            validated.rejections.push(rejection);
         }
     }
-    let objects: Vec<Object<'_>> = taken
-        .iter()
-        .map(|owner| Object {
-            name: owner,
-            rules: before
-                .iter()
-                .filter(|(of, _)| of == owner)
-                .map(|(_, rule)| rule)
-                .collect(),
-        })
-        .collect();
-    validated.warnings.extend(policy_warnings(&objects));
+    validated.warnings.extend(policy_warnings(&taken));
 }

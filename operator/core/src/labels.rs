@@ -74,9 +74,29 @@ pub const MANAGER: &str = "getvpn-operator";
 /// Field manager of status.
 pub const STATUS_MANAGER: &str = "getvpn-operator/status";
 
+/// Labels by their names.
+pub type Labels = BTreeMap<String, String>;
+
+pub(crate) static NONE: Labels = Labels::new();
+
+/// The labels of an object.
+pub fn of(object: &ObjectMeta) -> &Labels {
+    object.labels.as_ref().unwrap_or(&NONE)
+}
+
+/// The value of a label of an object.
+pub fn get<'a>(object: &'a ObjectMeta, label: &str) -> Option<&'a str> {
+    of(object).get(label).map(String::as_str)
+}
+
+/// The value of an annotation of an object.
+pub fn annotation<'a>(object: &'a ObjectMeta, name: &str) -> Option<&'a str> {
+    object.annotations.as_ref()?.get(name).map(String::as_str)
+}
+
 /// The part that a pod plays, if it has any: its label [`ROLE`].
 pub fn role(pod: &ObjectMeta) -> Option<&str> {
-    pod.labels.as_ref()?.get(ROLE).map(String::as_str)
+    get(pod, ROLE)
 }
 
 /// The label of membership in a GroupMember.
@@ -90,8 +110,8 @@ pub fn member_of(label: &str) -> Option<&str> {
 }
 
 /// Labels of every object of a group.
-pub fn of_group(group: &str) -> BTreeMap<String, String> {
-    labels(&[
+pub fn of_group(group: &str) -> Labels {
+    from_pairs(&[
         ("app.kubernetes.io/managed-by", MANAGER),
         ("app.kubernetes.io/name", "getvpn"),
         (GROUP, group),
@@ -99,25 +119,25 @@ pub fn of_group(group: &str) -> BTreeMap<String, String> {
 }
 
 /// Labels of objects of the operator itself.
-pub fn of_operator() -> BTreeMap<String, String> {
-    labels(&[
+pub fn of_operator() -> Labels {
+    from_pairs(&[
         ("app.kubernetes.io/managed-by", MANAGER),
         ("app.kubernetes.io/name", "getvpn"),
     ])
 }
 
 /// Labels that choose the key servers of a group, and nothing else.
-pub fn key_servers(group: &str) -> BTreeMap<String, String> {
-    labels(&[(GROUP, group), (ROLE, KEY_SERVER)])
+pub fn key_servers(group: &str) -> Labels {
+    from_pairs(&[(GROUP, group), (ROLE, KEY_SERVER)])
 }
 
 /// Whether an object with these labels is chosen by `matchLabels`: it has all of them.
-pub fn fit(labels: &BTreeMap<String, String>, match_labels: &BTreeMap<String, String>) -> bool {
+pub fn fit(labels: &Labels, match_labels: &Labels) -> bool {
     let mut wanted = match_labels.iter();
     wanted.all(|(key, value)| labels.get(key) == Some(value))
 }
 
-fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+pub(crate) fn from_pairs(pairs: &[(&str, &str)]) -> Labels {
     let pairs = pairs.iter();
     pairs
         .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))

@@ -18,6 +18,7 @@ pub mod group_member;
 pub mod injection;
 pub mod key_server;
 pub mod labels;
+pub mod lists;
 pub mod member;
 pub mod member_configuration;
 pub mod names;

@@ -6,6 +6,9 @@ use crds::member_config::network_policies::NetworkPolicies;
 use crds::v1alpha1::{
     Cidr, FailureMode, Flow, GroupMember, LocalBypass, NatTraversal, PortRange, Preset, Protocol,
 };
+use ipnet::IpNet;
+
+use crate::lists::distinct;
 
 /// UDP port of registration through address translation.
 const NAT_TRAVERSAL_PORT: u16 = 4500;
@@ -52,10 +55,7 @@ pub fn allow_clear(member: &GroupMember, surroundings: &Surroundings) -> Vec<Flo
 /// then.
 pub fn presets(member: &GroupMember, surroundings: &Surroundings) -> Vec<Flow> {
     // Presets are a set: their order must not show.
-    let mut presets = member.spec.fail_closed.clone().unwrap_or_default().presets;
-    presets.sort_unstable();
-    presets.dedup();
-    presets
+    distinct(member.spec.fail_closed.clone().unwrap_or_default().presets)
         .into_iter()
         .flat_map(|preset| expand(preset, surroundings))
         .collect()
@@ -150,8 +150,5 @@ fn word(preset: Preset) -> &'static str {
 
 /// The prefix that holds one address only.
 fn host(address: IpAddr) -> Cidr {
-    match address {
-        IpAddr::V4(address) => Cidr(format!("{address}/32")),
-        IpAddr::V6(address) => Cidr(format!("{address}/128")),
-    }
+    Cidr(IpNet::from(address).to_string())
 }

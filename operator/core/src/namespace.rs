@@ -1,16 +1,21 @@
 //! All objects of the three kinds, judged together: references, shared key servers, group numbers.
 
 use std::borrow::Borrow;
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 
 use crds::v1alpha1::{
-    AuthorizationMode, GetVpnGroup, GroupMember, KeyProtocol, NatTraversal, SecurityAssociation,
+    AuthorizationMode, GetVpnGroup, GroupMember, KeyProtocol, NatTraversal, Ordinal,
+    SecurityAssociation,
 };
 
 use crate::group::{
-    self, Reason, Rejection, ValidatedGroup, age, name, names_group, refuse_group, same_namespace,
+    self, Reason, Rejection, ValidatedGroup, age, name, names_group, same_namespace,
 };
-use crate::labels;
+use crate::labels::{self, Labels};
+use crate::rejection::Refuse;
+
+/// The field by which objects name their group.
+const GROUP_REF: &str = "spec.groupRef.name";
 
 /// One group with everything that belongs to it.
 #[derive(Clone, Debug)]
@@ -44,13 +49,21 @@ impl<'a> Judgement<'a> {
         of_groups.chain(&self.strays)
     }
 
+    /// Why the object of that kind and name was not accepted.
+    pub fn rejection(&self, kind: &str, name: &str) -> Option<&Rejection> {
+        let mut rejections = self.rejections();
+        rejections.find(|rejection| rejection.kind == kind && rejection.name == name)
+    }
+
+    /// The group with this name.
+    pub fn find(&self, name: &str) -> Option<&JudgedGroup<'a>> {
+        let mut groups = self.groups.iter();
+        groups.find(|judged| judged.group.metadata.name.as_deref() == Some(name))
+    }
+
     /// The group with this name, when it can be served.
     pub fn group(&self, name: &str) -> Option<&ValidatedGroup<'a>> {
-        let named = |judged: &&JudgedGroup<'_>| judged.group.metadata.name.as_deref() == Some(name);
-        self.groups
-            .iter()
-            .find(named)
-            .and_then(|judged| judged.outcome.as_ref().ok())
+        self.find(name)?.outcome.as_ref().ok()
     }
 }
 
@@ -63,72 +76,31 @@ pub fn validate<'a>(
 ) -> Judgement<'a> {
     let groups: Vec<&GetVpnGroup> = groups.iter().map(Borrow::borrow).collect();
     let associations: Vec<&SecurityAssociation> = associations.iter().map(Borrow::borrow).collect();
-    let members: Vec<&GroupMember> = members.iter().map(Borrow::borrow).collect();
-    judge(&groups, &associations, &members)
-}
-
-fn judge<'a>(
-    groups: &[&'a GetVpnGroup],
-    associations: &[&'a SecurityAssociation],
-    members: &[&'a GroupMember],
-) -> Judgement<'a> {
-    let mut judged: Vec<JudgedGroup<'a>> = groups
-        .iter()
-        .copied()
-        .map(|group| {
-            if group.spec.external_key_servers.is_some() {
-                return external(group, associations);
-            }
-            let host = host(groups, group);
-            let outcome = match &host {
-                Ok(_) => check_sharing(groups, group)
-                    .and_then(|()| group::validate(group, associations.iter().copied())),
-                Err(rejection) => Err(vec![rejection.clone()]),
-            };
-            JudgedGroup {
-                group,
-                host: host.ok(),
-                outcome,
-                members: Vec::new(),
-            }
-        })
-        .collect();
+    let judge = |group: &&'a GetVpnGroup| judge(group, &groups, &associations);
+    let mut judged: Vec<JudgedGroup<'a>> = groups.iter().map(judge).collect();
     refuse_equal_numbers(&mut judged);
-    let mut strays: Vec<Rejection> = associations
-        .iter()
-        .filter(|object| {
-            !groups
-                .iter()
-                .any(|group| names_group(&object.metadata, &object.spec.group_ref.name, group))
-        })
-        .map(|object| {
-            not_found(
-                "SecurityAssociation",
-                name(&object.metadata),
-                &object.spec.group_ref.name,
-            )
-        })
-        .collect();
-    let key_servers = labels_of_key_servers(groups);
-    for member in members.iter().copied() {
-        let group = judged.iter_mut().find(|judged| {
-            names_group(&member.metadata, &member.spec.group_ref.name, judged.group)
-        });
-        match group {
-            None => strays.push(not_found(
-                "GroupMember",
-                name(&member.metadata),
-                &member.spec.group_ref.name,
-            )),
-            Some(judged) => {
-                let checked = check_order(member, judged.host.unwrap_or(judged.group))
-                    .and_then(|()| check_nat_traversal(member, judged.group))
-                    .and_then(|()| check_selector(member, &key_servers));
-                match checked {
-                    Ok(()) => judged.members.push(member),
-                    Err(rejection) => strays.push(rejection),
-                }
-            }
+    let mut strays = Vec::new();
+    for object in associations {
+        let wanted = &object.spec.group_ref.name;
+        let is_named = |group: &&GetVpnGroup| names_group(&object.metadata, wanted, group);
+        if !groups.iter().any(is_named) {
+            strays.push(not_found(object, GROUP_REF, wanted));
+        }
+    }
+    let key_servers = labels_of_key_servers(&groups);
+    for member in members.iter().map(Borrow::borrow) {
+        let wanted = &member.spec.group_ref.name;
+        let mut all = judged.iter_mut();
+        let Some(judged) = all.find(|it| names_group(&member.metadata, wanted, it.group)) else {
+            strays.push(not_found(member, GROUP_REF, wanted));
+            continue;
+        };
+        let checked = check_order(member, judged.host.unwrap_or(judged.group))
+            .and_then(|()| check_nat_traversal(member, judged.group))
+            .and_then(|()| check_selector(member, &key_servers));
+        match checked {
+            Ok(()) => judged.members.push(member),
+            Err(rejection) => strays.push(rejection),
         }
     }
     Judgement {
@@ -137,22 +109,33 @@ fn judge<'a>(
     }
 }
 
-/// External key servers have the rules of their groups themselves.
-fn external<'a>(group: &'a GetVpnGroup, associations: &[&SecurityAssociation]) -> JudgedGroup<'a> {
-    let refused = associations
-        .iter()
-        .filter(|it| names_group(&it.metadata, &it.spec.group_ref.name, group))
-        .map(|association| Rejection {
-            kind: "SecurityAssociation",
-            name: name(&association.metadata),
-            field: "spec.groupRef.name".to_owned(),
-            reason: Reason::InvalidReference,
-            message: "the group has `externalKeyServers`, which decide its rules; write these there, and delete this object".to_owned(),
-        });
+/// One group, before its members are looked at.
+fn judge<'a>(
+    group: &'a GetVpnGroup,
+    groups: &[&'a GetVpnGroup],
+    associations: &[&'a SecurityAssociation],
+) -> JudgedGroup<'a> {
+    let associations = associations.iter().copied();
+    let (host, outcome) = match host(groups, group) {
+        // External key servers have the rules of their groups themselves.
+        _ if group.spec.external_key_servers.is_some() => {
+            let message = "the group has `externalKeyServers`, which decide its rules; write these there, and delete this object";
+            let refused = associations
+                .filter(|it| names_group(&it.metadata, &it.spec.group_ref.name, group))
+                .map(|it| it.refuse(GROUP_REF, Reason::InvalidReference, message));
+            (None, Err(refused.collect()))
+        }
+        Ok(host) => {
+            let shared = check_sharing(groups, group);
+            let outcome = shared.and_then(|()| group::validate(group, associations));
+            (Some(host), outcome)
+        }
+        Err(rejection) => (None, Err(vec![rejection])),
+    };
     JudgedGroup {
         group,
-        host: None,
-        outcome: Err(refused.collect()),
+        host,
+        outcome,
         members: Vec::new(),
     }
 }
@@ -163,23 +146,13 @@ fn check_nat_traversal(member: &GroupMember, group: &GetVpnGroup) -> Result<(), 
     if !by_gdoi || member.spec.nat_traversal != NatTraversal::Required {
         return Ok(());
     }
-    Err(Rejection {
-        kind: "GroupMember",
-        name: name(&member.metadata),
-        field: "spec.natTraversal".to_owned(),
-        reason: Reason::InvalidValue,
-        message: "cannot be required with GDOI; write 'Auto' or 'Disabled'".to_owned(),
-    })
+    let message = "cannot be required with GDOI; write 'Auto' or 'Disabled'";
+    Err(member.refuse("spec.natTraversal", Reason::InvalidValue, message))
 }
 
-fn not_found(kind: &'static str, name: String, group: &str) -> Rejection {
-    Rejection {
-        kind,
-        name,
-        field: "spec.groupRef.name".to_owned(),
-        reason: Reason::GroupNotFound,
-        message: format!("there is no GetVpnGroup `{group}` in this namespace"),
-    }
+fn not_found(object: &impl Refuse, field: &str, group: &str) -> Rejection {
+    let message = format!("there is no GetVpnGroup `{group}` in this namespace");
+    object.refuse(field, Reason::GroupNotFound, message)
 }
 
 /// The group whose key servers serve `group`.
@@ -192,24 +165,14 @@ fn host<'a>(
     };
     let field = "spec.keyServersFrom.groupRef.name";
     let wanted = &from.group_ref.name;
-    let Some(host) = groups
-        .iter()
-        .copied()
-        .find(|other| names_group(&group.metadata, wanted, other))
-    else {
-        let message = format!("there is no GetVpnGroup `{wanted}` in this namespace");
-        return Err(refuse_group(group, field, Reason::GroupNotFound, &message));
-    };
+    let mut all = groups.iter().copied();
+    let host = all.find(|other| names_group(&group.metadata, wanted, other));
+    let host = host.ok_or_else(|| not_found(group, field, wanted))?;
     if host.spec.key_servers.is_none() {
         let message = format!(
             "`{wanted}` has no key servers of its own; name the group that has `keyServers`"
         );
-        return Err(refuse_group(
-            group,
-            field,
-            Reason::InvalidReference,
-            &message,
-        ));
+        return Err(group.refuse(field, Reason::InvalidReference, message));
     }
     Ok(host)
 }
@@ -217,23 +180,17 @@ fn host<'a>(
 /// Key servers that serve several groups must be told for each who may join it.
 fn check_sharing(groups: &[&GetVpnGroup], group: &GetVpnGroup) -> Result<(), Vec<Rejection>> {
     let guest = groups.iter().find(|other| {
-        other
-            .spec
-            .key_servers_from
-            .as_ref()
-            .is_some_and(|from| names_group(&other.metadata, &from.group_ref.name, group))
+        let from = other.spec.key_servers_from.as_ref();
+        from.is_some_and(|from| names_group(&other.metadata, &from.group_ref.name, group))
     });
     match guest {
         Some(guest) if group.spec.authorization.mode == AuthorizationMode::Disabled => {
-            Err(vec![refuse_group(
-                group,
-                "spec.authorization.mode",
-                Reason::AuthorizationRequired,
-                &format!(
-                    "may not be 'Disabled' while `{}` uses the same key servers; say who may join this group",
-                    name(&guest.metadata)
-                ),
-            )])
+            let message = format!(
+                "may not be 'Disabled' while `{}` uses the same key servers; say who may join this group",
+                name(&guest.metadata)
+            );
+            let (field, reason) = ("spec.authorization.mode", Reason::AuthorizationRequired);
+            Err(vec![group.refuse(field, reason, message)])
         }
         _ => Ok(()),
     }
@@ -241,39 +198,20 @@ fn check_sharing(groups: &[&GetVpnGroup], group: &GetVpnGroup) -> Result<(), Vec
 
 /// Of the groups of one set of key servers with the same number, only the oldest is served.
 fn refuse_equal_numbers(judged: &mut [JudgedGroup<'_>]) {
-    let mut by_age: Vec<usize> = (0..judged.len()).collect();
-    by_age.sort_by_cached_key(|index| {
-        judged
-            .get(*index)
-            .and_then(|judged| age(&judged.group.metadata))
-    });
-    let mut taken: Vec<(*const GetVpnGroup, i32, String)> = Vec::new();
-    for index in by_age {
-        let Some(judged) = judged.get_mut(index) else {
-            continue;
-        };
+    let mut by_age: Vec<&mut JudgedGroup<'_>> = judged.iter_mut().collect();
+    by_age.sort_by_cached_key(|judged| age(&judged.group.metadata));
+    let mut owners: HashMap<(*const GetVpnGroup, i32), &GetVpnGroup> = HashMap::new();
+    for judged in by_age {
         let Some(host) = judged.host else { continue };
-        let number = judged.group.spec.group_id;
-        let owner = taken
-            .iter()
-            .find(|(other, taken, _)| std::ptr::eq(*other, host) && *taken == number);
-        if let Some((_, _, owner)) = owner {
+        let (group, number) = (judged.group, judged.group.spec.group_id);
+        let owner = *owners.entry((host, number)).or_insert(group);
+        if !std::ptr::eq(owner, group) {
+            let owner = name(&owner.metadata);
             let message = format!(
                 "{number} is the number of `{owner}`, which the same key servers serve already"
             );
-            let rejection = refuse_group(
-                judged.group,
-                "spec.groupID",
-                Reason::GroupIdConflict,
-                &message,
-            );
+            let rejection = group.refuse("spec.groupID", Reason::GroupIdConflict, message);
             judged.outcome = Err(vec![rejection]);
-        } else {
-            taken.push((
-                std::ptr::from_ref(host),
-                number,
-                name(&judged.group.metadata),
-            ));
         }
     }
 }
@@ -284,30 +222,17 @@ fn check_order(member: &GroupMember, host: &GetVpnGroup) -> Result<(), Rejection
         Some(external) => i32::try_from(external.addresses.len()).ok(),
         None => host.spec.key_servers.as_ref().map(|it| it.replicas),
     };
-    let beyond = member
-        .spec
-        .key_server_order
-        .iter()
-        .find(|ordinal| replicas.is_some_and(|count| ordinal.0 >= count));
-    match (beyond, replicas) {
-        (Some(ordinal), Some(count)) => Err(Rejection {
-            kind: "GroupMember",
-            name: name(&member.metadata),
-            field: "spec.keyServerOrder".to_owned(),
-            reason: Reason::InvalidValue,
-            message: format!(
-                "names key server {}, but the group has {count}, numbered from 0",
-                ordinal.0
-            ),
-        }),
-        _ => Ok(()),
-    }
+    let Some(count) = replicas else { return Ok(()) };
+    let mut order = member.spec.key_server_order.iter();
+    let Some(Ordinal(beyond)) = order.find(|ordinal| ordinal.0 >= count) else {
+        return Ok(());
+    };
+    let message = format!("names key server {beyond}, but the group has {count}, numbered from 0");
+    Err(member.refuse("spec.keyServerOrder", Reason::InvalidValue, message))
 }
 
 /// Groups with key servers of their own, and the labels of those.
-fn labels_of_key_servers<'a>(
-    groups: &[&'a GetVpnGroup],
-) -> Vec<(&'a GetVpnGroup, BTreeMap<String, String>)> {
+fn labels_of_key_servers<'a>(groups: &[&'a GetVpnGroup]) -> Vec<(&'a GetVpnGroup, Labels)> {
     let labels = |group: &&'a GetVpnGroup| {
         let mut labels = group.spec.key_servers.as_ref()?.pod_metadata.labels.clone();
         let group_name = name(&group.metadata);
@@ -321,7 +246,7 @@ fn labels_of_key_servers<'a>(
 /// A key server cannot be a member. A selector without labels means all pods but those of key servers.
 fn check_selector(
     member: &GroupMember,
-    key_servers: &[(&GetVpnGroup, BTreeMap<String, String>)],
+    key_servers: &[(&GetVpnGroup, Labels)],
 ) -> Result<(), Rejection> {
     let Some(selector) = &member.spec.pod_selector else {
         return Ok(());
@@ -330,16 +255,17 @@ fn check_selector(
     let mut key_servers = key_servers.iter();
     let chosen = key_servers.find(|(_, own)| !wanted.is_empty() && labels::fit(own, wanted));
     match chosen {
-        Some((group, _)) if same_namespace(&member.metadata, &group.metadata) => Err(Rejection {
-            kind: "GroupMember",
-            name: name(&member.metadata),
-            field: "spec.podSelector.matchLabels".to_owned(),
-            reason: Reason::InvalidValue,
-            message: format!(
+        Some((group, _)) if same_namespace(&member.metadata, &group.metadata) => {
+            let message = format!(
                 "chooses the key servers of `{}`; a key server cannot be a member: name labels that only members have",
                 name(&group.metadata)
-            ),
-        }),
+            );
+            Err(member.refuse(
+                "spec.podSelector.matchLabels",
+                Reason::InvalidValue,
+                message,
+            ))
+        }
         _ => Ok(()),
     }
 }

@@ -3,14 +3,13 @@
 //! A policy selects pods, here and at the other end. A group is in one namespace, so the other ends of encrypted packets are
 //! members of the same namespace, and what is behind gateways, which only an `ipBlock` can mean.
 
-mod transport;
+pub(crate) mod transport;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crds::member_config::Ports;
 use crds::member_config::network_policies::{Allowed, AllowedPorts, NetworkPolicies};
-use crds::services::ServiceProtocol;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::{
@@ -21,11 +20,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelecto
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::labels;
+use crate::lists::distinct;
+use crate::services::protocol;
 
+pub use crate::labels::Labels;
 pub use transport::for_the_network;
-
-/// Labels by their names.
-pub type Labels = BTreeMap<String, String>;
 
 /// A pod as policies see it.
 #[derive(Clone, Copy, Debug)]
@@ -45,7 +44,7 @@ pub fn allowed<'a>(
     let mut allowed = NetworkPolicies::default();
     for policy in policies {
         let Some(spec) = &policy.spec else { continue };
-        if !selects(spec.pod_selector.as_ref(), labels_of(own.pod)) {
+        if !selects(spec.pod_selector.as_ref(), labels::of(&own.pod.metadata)) {
             continue;
         }
         let scene = Scene {
@@ -72,11 +71,6 @@ pub fn allowed<'a>(
         side.dedup();
     }
     allowed
-}
-
-fn labels_of(pod: &Pod) -> &Labels {
-    static NONE: Labels = Labels::new();
-    pod.metadata.labels.as_ref().unwrap_or(&NONE)
 }
 
 /// Whether a policy limits what comes in, and what goes out.
@@ -145,11 +139,8 @@ impl Scene<'_> {
             found.extend(self.ends(peers).into_iter().map(|ends| ends.with(&ports)));
         }
         // A name stands for another port at each pod.
-        let named: Vec<NetworkPolicyPort> = wanted
-            .iter()
-            .filter(|port| is_named(port))
-            .cloned()
-            .collect();
+        let mut named = wanted.to_vec();
+        named.retain(|port| matches!(port.port, Some(IntOrString::String(_))));
         if named.is_empty() {
             return found;
         }
@@ -195,7 +186,7 @@ impl Scene<'_> {
         };
         let members = self.members.iter();
         let selected = members.filter(|member| {
-            let labels = labels_of(member.pod);
+            let labels = labels::of(&member.pod.metadata);
             peers.is_empty() || peers.iter().any(|peer| selects_pod(peer, labels))
         });
         selected.collect()
@@ -234,31 +225,19 @@ fn aggregate(networks: impl Iterator<Item = IpNet>) -> Vec<IpNet> {
     networks
 }
 
-fn is_named(port: &NetworkPolicyPort) -> bool {
-    matches!(port.port, Some(IntOrString::String(_)))
-}
-
 /// The ports of a rule at `pod`; at any pod without those that have a name. None when the rule names ports and this pod has none
 /// of them.
 fn ports(wanted: &[NetworkPolicyPort], pod: Option<&Pod>) -> Option<Vec<AllowedPorts>> {
     if wanted.is_empty() {
         return Some(Vec::new());
     }
-    let found: BTreeSet<AllowedPorts> = wanted
-        .iter()
-        .filter_map(|port| resolve(port, pod))
-        .collect();
-    (!found.is_empty()).then(|| found.into_iter().collect())
+    let found = distinct(wanted.iter().filter_map(|port| resolve(port, pod)));
+    (!found.is_empty()).then_some(found)
 }
 
 fn resolve(port: &NetworkPolicyPort, pod: Option<&Pod>) -> Option<AllowedPorts> {
     let word = port.protocol.as_deref().unwrap_or("TCP");
-    let protocol = match word {
-        "TCP" => ServiceProtocol::Tcp,
-        "UDP" => ServiceProtocol::Udp,
-        "SCTP" => ServiceProtocol::Sctp,
-        _ => return None,
-    };
+    let protocol = protocol(Some(word))?;
     let number = |number: i32| u16::try_from(number).ok();
     let ports = match &port.port {
         None => None,

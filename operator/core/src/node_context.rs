@@ -3,12 +3,15 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Container, ContainerPort, Node, Pod, PodSpec, Probe, Service};
+use k8s_openapi::api::core::v1::{Container, ContainerPort, Node, Pod, Probe, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
-use crate::services::{Place, SERVICE_NAME};
+use crate::group_member::pods::containers;
+use crate::labels;
+use crate::lists::distinct;
+use crate::services::{Place, SERVICE_NAME, port_number};
 
 /// Node annotations by which network plugins name the address that a node has inside their network, and from which
 /// probes then come.
@@ -36,27 +39,15 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 pub fn place(node: &Node) -> Place {
     Place {
         node: node.metadata.name.clone().unwrap_or_default(),
-        zone: node
-            .metadata
-            .labels
-            .as_ref()
-            .and_then(|labels| labels.get(ZONE).cloned()),
+        zone: labels::get(&node.metadata, ZONE).map(str::to_owned),
         node_addresses: status_addresses(node),
     }
 }
 
 fn status_addresses(node: &Node) -> Vec<IpAddr> {
-    let mut found: Vec<IpAddr> = node
-        .status
-        .iter()
-        .filter_map(|status| status.addresses.as_ref())
-        .flatten()
-        .filter(|address| matches!(address.type_.as_str(), "InternalIP" | "ExternalIP"))
-        .filter_map(|address| address.address.parse().ok())
-        .collect();
-    found.sort_unstable();
-    found.dedup();
-    found
+    let all = node.status.iter().flat_map(|it| &it.addresses).flatten();
+    let own = all.filter(|address| matches!(address.type_.as_str(), "InternalIP" | "ExternalIP"));
+    distinct(own.filter_map(|address| address.address.parse().ok()))
 }
 
 /// The next hops that a pod lists, separated by commas, as far as a node can have them.
@@ -88,11 +79,7 @@ pub fn probe_sources(
         let many = spec.pod_cidrs.iter().flatten();
         many.chain(spec.pod_cidr.iter())
     });
-    found.extend(
-        networks
-            .filter_map(|network| network.parse::<IpNet>().ok())
-            .filter_map(|network| host(&network, 1)),
-    );
+    found.extend(networks.filter_map(|network| host(&network.parse().ok()?, 1)));
     found.extend(ovn_management(node));
     found.extend(next_hops);
     let annotations = node.metadata.annotations.iter().flatten();
@@ -101,18 +88,13 @@ pub fn probe_sources(
             .filter(|(name, _)| PLUGIN_ADDRESSES.contains(&name.as_str()))
             .filter_map(|(_, address)| address.parse::<IpAddr>().ok()),
     );
-    found.sort_unstable();
-    found.dedup();
-    found.retain(|address| !pods(*address));
-    found
+    distinct(found.into_iter().filter(|address| !pods(*address)))
 }
 
 /// The address of the kubelet in the networks of OVN-Kubernetes; none elsewhere.
 fn ovn_management(node: &Node) -> Vec<IpAddr> {
-    let annotations = node.metadata.annotations.as_ref();
-    let networks = annotations
-        .and_then(|annotations| annotations.get(OVN_SUBNETS))
-        .and_then(|text| serde_json::from_str::<Value>(text).ok());
+    let text = labels::annotation(&node.metadata, OVN_SUBNETS);
+    let networks = text.and_then(|text| serde_json::from_str::<Value>(text).ok());
     // One network, or a list with one for each family.
     let default = networks.as_ref().map(|networks| &networks["default"]);
     let one = default.and_then(Value::as_str);
@@ -125,17 +107,9 @@ fn ovn_management(node: &Node) -> Vec<IpAddr> {
 
 /// The address of a network with this number; the network itself has 0.
 fn host(network: &IpNet, number: u8) -> Option<IpAddr> {
-    let address = match network {
-        IpNet::V4(network) => IpAddr::V4(
-            u32::from(network.network())
-                .checked_add(number.into())?
-                .into(),
-        ),
-        IpNet::V6(network) => IpAddr::V6(
-            u128::from(network.network())
-                .checked_add(number.into())?
-                .into(),
-        ),
+    let address = match network.network() {
+        IpAddr::V4(first) => IpAddr::V4(first.to_bits().checked_add(number.into())?.into()),
+        IpAddr::V6(first) => IpAddr::V6(first.to_bits().checked_add(number.into())?.into()),
     };
     // The last one is no host's.
     let last = network.broadcast();
@@ -145,20 +119,7 @@ fn host(network: &IpNet, number: u8) -> Option<IpAddr> {
 /// TCP ports at which the kubelet calls the pod's containers: probes and lifecycle hooks by HTTP, gRPC or TCP. Those by
 /// exec need no network.
 pub fn probe_ports(pod: &Pod) -> Vec<u16> {
-    let Some(spec) = &pod.spec else {
-        return Vec::new();
-    };
-    let mut ports: Vec<u16> = containers(spec).flat_map(container_ports).collect();
-    ports.sort_unstable();
-    ports.dedup();
-    ports
-}
-
-fn containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
-    spec.init_containers
-        .iter()
-        .flatten()
-        .chain(&spec.containers)
+    distinct(containers(pod).flat_map(container_ports))
 }
 
 fn container_ports(container: &Container) -> Vec<u16> {
@@ -187,7 +148,7 @@ fn container_ports(container: &Container) -> Vec<u16> {
 
 fn probe_port(probe: &Probe, named: &[ContainerPort]) -> Option<u16> {
     if let Some(grpc) = &probe.grpc {
-        return valid(grpc.port);
+        return port_number(grpc.port);
     }
     let http = probe.http_get.as_ref().map(|get| &get.port);
     let port = http.or(probe.tcp_socket.as_ref().map(|socket| &socket.port))?;
@@ -196,17 +157,13 @@ fn probe_port(probe: &Probe, named: &[ContainerPort]) -> Option<u16> {
 
 fn resolve(port: &IntOrString, named: &[ContainerPort]) -> Option<u16> {
     match port {
-        IntOrString::Int(number) => valid(*number),
+        IntOrString::Int(number) => port_number(*number),
         IntOrString::String(name) => named
             .iter()
             .find(|port| port.name.as_ref() == Some(name))
-            .and_then(|port| valid(port.container_port))
-            .or_else(|| name.parse().ok().and_then(valid)),
+            .and_then(|port| port_number(port.container_port))
+            .or_else(|| name.parse().ok().and_then(port_number)),
     }
-}
-
-fn valid(port: i32) -> Option<u16> {
-    u16::try_from(port).ok().filter(|port| *port != 0)
 }
 
 /// Addresses of name servers that a pod asks: those of its own `dnsConfig`, and unless it wants no others, those of the
@@ -223,49 +180,34 @@ pub fn name_servers(pod: &Pod, cluster: &[IpAddr]) -> Vec<IpAddr> {
         .filter_map(|address| address.parse().ok());
     // `Default` is the node's configuration, which is not known here; its servers are no pods as a rule.
     let of_cluster = !matches!(spec.dns_policy.as_deref(), Some("None" | "Default"));
-    let mut found: Vec<IpAddr> = own
-        .chain(cluster.iter().copied().filter(|_| of_cluster))
-        .collect();
-    found.sort_unstable();
-    found.dedup();
-    found
+    distinct(own.chain(cluster.iter().copied().filter(|_| of_cluster)))
 }
 
 /// Every address and port at which a Service may be seen in a packet that leaves a pod: its cluster addresses, and its
 /// endpoints for networks that translate when a socket is connected.
 pub fn service_ends(service: &Service, slices: &[&EndpointSlice]) -> Vec<(IpAddr, u16)> {
-    let name = service.metadata.name.as_ref();
-    let spec = service.spec.iter();
-    let of_service = spec.flat_map(|spec| {
-        let addresses = spec.cluster_ips.iter().flatten();
-        let ports = spec.ports.iter().flatten();
-        addresses
-            .filter_map(|address| address.parse().ok())
-            .flat_map(move |address: IpAddr| {
-                ports
-                    .clone()
-                    .filter_map(move |port| Some((address, valid(port.port)?)))
-            })
-    });
-    let own = |slice: &&&EndpointSlice| {
-        let label = slice.metadata.labels.as_ref();
-        label.and_then(|labels| labels.get(SERVICE_NAME)) == name
-    };
-    let of_endpoints = slices.iter().filter(own).flat_map(|slice| {
-        let ports = slice.ports.iter().flatten();
-        slice
-            .endpoints
-            .iter()
-            .flat_map(|endpoint| &endpoint.addresses)
-            .filter_map(|address| address.parse().ok())
-            .flat_map(move |address: IpAddr| {
-                ports
-                    .clone()
-                    .filter_map(move |port| Some((address, valid(port.port?)?)))
-            })
-    });
-    let mut ends: Vec<(IpAddr, u16)> = of_service.chain(of_endpoints).collect();
-    ends.sort_unstable();
-    ends.dedup();
-    ends
+    let mut ends = Vec::new();
+    if let Some(spec) = &service.spec {
+        let ports = spec.ports.iter().flatten().map(|port| port.port);
+        ends.extend(pairs(spec.cluster_ips.iter().flatten(), ports));
+    }
+    for slice in slices {
+        if labels::get(&slice.metadata, SERVICE_NAME) == service.metadata.name.as_deref() {
+            let addresses = slice.endpoints.iter().flat_map(|it| &it.addresses);
+            let ports = slice.ports.iter().flatten().filter_map(|port| port.port);
+            ends.extend(pairs(addresses, ports));
+        }
+    }
+    distinct(ends)
+}
+
+/// Each address with each port.
+fn pairs<'a>(
+    addresses: impl Iterator<Item = &'a String>,
+    ports: impl Iterator<Item = i32>,
+) -> Vec<(IpAddr, u16)> {
+    let ports: Vec<u16> = ports.filter_map(port_number).collect();
+    let addresses = addresses.filter_map(|address| address.parse().ok());
+    let with_ports = |address: IpAddr| ports.iter().map(move |port| (address, *port));
+    addresses.flat_map(with_ports).collect()
 }

@@ -14,11 +14,13 @@ use crds::v1alpha1::{
     RekeySignature, RekeyTransport as Transport, SecurityAssociation,
 };
 use ipnet::IpNet;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::expand::both_ways;
 use crate::fingerprint;
 use crate::flow::ValueError;
 use crate::group::ValidatedGroup;
+use crate::lists::join;
 
 /// Window of time-based anti-replay when none is set, in milliseconds.
 const DEFAULT_WINDOW_MS: u32 = 5_000;
@@ -39,23 +41,15 @@ pub enum BuildError {
         field: &'static str,
         cause: ValueError,
     },
-    /// A number is outside the range of its field.
     #[error("`{field}` is {value}, which is outside its range")]
     Number { field: &'static str, value: i64 },
     /// The multicast address is none.
     #[error("`rekey.multicast.address` is `{0}`, which is no IP address")]
     Address(String),
-    /// Something required is missing.
     #[error("`{0}` is required")]
     Missing(&'static str),
-    /// The key servers would refuse the policy.
-    #[error("the key servers would refuse the policy: {}", join(.0))]
+    #[error("the key servers would refuse the policy: {}", join(.0, "; "))]
     Refused(Vec<PolicyError>),
-}
-
-fn join(errors: &[PolicyError]) -> String {
-    let words: Vec<_> = errors.iter().map(ToString::to_string).collect();
-    words.join("; ")
 }
 
 /// Builds the policy. The same resources always give the same policy.
@@ -75,12 +69,7 @@ pub fn build(validated: &ValidatedGroup<'_>) -> Result<GroupPolicy, BuildError> 
         first.rules.insert(0, exemption(*address));
     }
     let policy = GroupPolicy {
-        name: validated
-            .group
-            .metadata
-            .name
-            .clone()
-            .ok_or(BuildError::Missing("metadata.name"))?,
+        name: name(&validated.group.metadata)?,
         group_id: number("groupID", spec.group_id)?,
         direction: match spec.direction {
             ResourceDirection::Bidirectional => Direction::Both,
@@ -151,6 +140,11 @@ pub fn summary(policy: &GroupPolicy) -> Summary {
 /// Short name of a policy: equal policies have equal names on every machine and in every version of the operator.
 pub fn revision(policy: &GroupPolicy) -> String {
     fingerprint::of(policy)
+}
+
+fn name(object: &ObjectMeta) -> Result<String, BuildError> {
+    let name = object.name.clone();
+    name.ok_or(BuildError::Missing("metadata.name"))
 }
 
 pub(crate) fn number<T: TryFrom<i32>>(field: &'static str, value: i32) -> Result<T, BuildError> {
@@ -235,11 +229,7 @@ fn security_association(
     association: &SecurityAssociation,
 ) -> Result<SecurityAssociationPolicy, BuildError> {
     let (spec, traffic) = (&association.spec, &validated.group.spec.traffic);
-    let name = association
-        .metadata
-        .name
-        .clone()
-        .ok_or(BuildError::Missing("metadata.name"))?;
+    let name = name(&association.metadata)?;
     let mut rules = Vec::new();
     for rule in &spec.rules {
         let wrong = |(field, cause)| BuildError::Rule {

@@ -2,6 +2,8 @@
 
 use k8s_openapi::api::rbac::v1::PolicyRule;
 
+pub use crate::injection::WEBHOOK_CONFIGURATION;
+
 /// Where a rule is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Scope {
@@ -29,9 +31,6 @@ pub struct Rule {
     /// What it is for; shown in the documentation.
     pub reason: &'static str,
 }
-
-/// Name of the webhook configuration whose `caBundle` the operator fills in.
-pub const WEBHOOK_CONFIGURATION: &str = "getvpn-injection";
 
 /// Name of the definition of GroupMembers.
 pub const MEMBER_DEFINITION: &str = "groupmembers.getvpn.dev";
@@ -220,7 +219,7 @@ pub const RULES: &[Rule] = &[
         scope: Scope::Cluster,
         group: "admissionregistration.k8s.io",
         resources: &["mutatingwebhookconfigurations"],
-        names: &[crate::injection::WEBHOOK_CONFIGURATION],
+        names: &[WEBHOOK_CONFIGURATION],
         verbs: &["get", "patch"],
         reason: "fills in the authority of the webhook's certificate",
     },

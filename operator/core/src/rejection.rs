@@ -1,5 +1,8 @@
 //! Objects that were not accepted, and why.
 
+use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
 /// Why an object was not accepted: the reasons of its `Accepted` or `PolicyAccepted` condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
@@ -55,4 +58,54 @@ pub struct Rejection {
     pub reason: Reason,
     /// What is wrong, and what to do.
     pub message: String,
+}
+
+impl Rejection {
+    /// The field and what is wrong with it, for a reader who knows the object.
+    pub fn fault(&self) -> String {
+        format!("{}: {}", self.field, self.message)
+    }
+
+    /// Whether it names something that is missing or cannot be used: that never changes by itself.
+    pub(crate) fn is_of_reference(&self) -> bool {
+        matches!(
+            self.reason,
+            Reason::GroupNotFound | Reason::InvalidReference
+        )
+    }
+}
+
+/// A resource that can be refused.
+pub(crate) trait Refuse {
+    /// Its kind and its metadata.
+    fn identity(&self) -> (&'static str, &ObjectMeta);
+
+    fn refuse(&self, field: &str, reason: Reason, message: impl Into<String>) -> Rejection {
+        let (kind, metadata) = self.identity();
+        Rejection {
+            kind,
+            name: metadata.name.clone().unwrap_or_default(),
+            field: field.to_owned(),
+            reason,
+            message: message.into(),
+        }
+    }
+}
+
+impl Refuse for GetVpnGroup {
+    fn identity(&self) -> (&'static str, &ObjectMeta) {
+        ("GetVpnGroup", &self.metadata)
+    }
+}
+
+impl Refuse for SecurityAssociation {
+    fn identity(&self) -> (&'static str, &ObjectMeta) {
+        ("SecurityAssociation", &self.metadata)
+    }
+}
+
+impl Refuse for GroupMember {
+    fn identity(&self) -> (&'static str, &ObjectMeta) {
+        ("GroupMember", &self.metadata)
+    }
 }

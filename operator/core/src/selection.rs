@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, HashMap};
 
 use crds::v1alpha1::{GroupMember, MemberSelector};
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::conditions::find;
+use crate::conditions::holds;
 use crate::labels;
 
 /// The condition of a GroupMember of a gateway or VM. It stays while there is the GroupMember.
@@ -14,9 +15,7 @@ pub const GATEWAY: &str = "Gateway";
 /// Whether it is that of a gateway or VM.
 pub fn is_gateway(member: &GroupMember) -> bool {
     let status = member.status.as_ref();
-    let condition = status.and_then(|status| find(&status.conditions, GATEWAY));
-    member.spec.pod_selector.is_none()
-        && condition.is_some_and(|condition| condition.status == "True")
+    member.spec.pod_selector.is_none() && status.is_some_and(|it| holds(&it.conditions, GATEWAY))
 }
 
 /// What a pod is chosen by.
@@ -26,7 +25,14 @@ pub struct PodLabels<'a> {
     pub annotations: &'a BTreeMap<String, String>,
 }
 
-impl PodLabels<'_> {
+impl<'a> PodLabels<'a> {
+    pub fn of(pod: &'a ObjectMeta) -> Self {
+        Self {
+            labels: labels::of(pod),
+            annotations: pod.annotations.as_ref().unwrap_or(&labels::NONE),
+        }
+    }
+
     /// The GroupMembers its annotation names, each once, in order.
     pub fn named(&self) -> Vec<&str> {
         let mut names: Vec<&str> = Vec::new();
@@ -43,8 +49,7 @@ impl PodLabels<'_> {
 
 /// Whether the pod takes part by this GroupMember.
 pub fn belongs(pod: &Pod, member: &str) -> bool {
-    let labels = pod.metadata.labels.as_ref();
-    labels.is_some_and(|all| all.contains_key(&labels::membership(member)))
+    labels::get(&pod.metadata, &labels::membership(member)).is_some()
 }
 
 /// Whether a pod may get a sidecar at all: it did not opt out, and is no key server.

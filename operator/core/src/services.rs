@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort as Port};
 use k8s_openapi::api::discovery::v1::{Endpoint as SliceEndpoint, EndpointSlice};
 
 use crate::labels;
+use crate::lists::distinct;
 
 pub use rules::{ALL_NETWORKS, left_to_node, ruled_networks};
 
@@ -90,12 +91,7 @@ pub fn candidates(
         .collect();
     let mut by_service: BTreeMap<&str, Vec<&EndpointSlice>> = BTreeMap::new();
     for slice in slices {
-        if let Some(name) = slice
-            .metadata
-            .labels
-            .as_ref()
-            .and_then(|labels| labels.get(SERVICE_NAME))
-        {
+        if let Some(name) = labels::get(&slice.metadata, SERVICE_NAME) {
             by_service.entry(name).or_default().push(slice);
         }
     }
@@ -131,25 +127,18 @@ fn endpoint_addresses(slices: &[&EndpointSlice]) -> Vec<IpAddr> {
 
 /// Whether the operator made it. Members talk to key servers past all rules.
 fn is_of_key_servers(service: &Service) -> bool {
-    let found = service.metadata.labels.as_ref();
-    found.is_some_and(|found| labels::fit(found, &labels::of_operator()))
+    labels::fit(labels::of(&service.metadata), &labels::of_operator())
 }
 
 fn may_lead(service: &Service, pods: &[MemberPod<'_>], members: &[&GroupMember]) -> bool {
-    let selector = service
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.selector.as_ref());
+    let selector = service.spec.as_ref().and_then(|it| it.selector.as_ref());
     let Some(selector) = selector.filter(|selector| !selector.is_empty()) else {
         return false;
     };
     pods.iter().any(|pod| labels::fit(pod.labels, selector))
         || members.iter().any(|member| {
-            member
-                .spec
-                .pod_selector
-                .as_ref()
-                .is_some_and(|pods| labels::fit(selector, &pods.match_labels))
+            let pods = member.spec.pod_selector.as_ref();
+            pods.is_some_and(|pods| labels::fit(selector, &pods.match_labels))
         })
 }
 
@@ -210,15 +199,9 @@ fn addresses(service: &Service) -> Vec<IpAddr> {
         // `Proxy` sends everything through the balancer, which is then not to be passed by.
         .filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"))
         .filter_map(|ingress| ingress.ip.as_ref());
-    let mut found: Vec<IpAddr> = cluster
-        .into_iter()
-        .chain(spec.external_ips.iter().flatten())
-        .chain(balancer)
-        .filter_map(|address| address.parse().ok())
-        .collect();
-    found.sort_unstable();
-    found.dedup();
-    found
+    let external = spec.external_ips.iter().flatten();
+    let all = cluster.into_iter().chain(external).chain(balancer);
+    distinct(all.filter_map(|address| address.parse().ok()))
 }
 
 fn candidate_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePort> {
@@ -230,7 +213,7 @@ fn candidate_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePor
             target.name.as_deref().unwrap_or_default() == name
                 && self::protocol(target.protocol.as_deref()) == Some(protocol)
         });
-        let Some(target) = target.and_then(|target| number(target.port?)) else {
+        let Some(target) = target.and_then(|target| port_number(target.port?)) else {
             continue;
         };
         let here = slice.endpoints.iter();
@@ -241,8 +224,8 @@ fn candidate_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePor
     endpoints.dedup_by_key(|endpoint| (endpoint.endpoint.address, endpoint.endpoint.port));
     Some(CandidatePort {
         protocol,
-        port: number(port.port)?,
-        node_port: port.node_port.and_then(number),
+        port: port_number(port.port)?,
+        node_port: port.node_port.and_then(port_number),
         endpoints,
     })
 }
@@ -260,18 +243,10 @@ fn candidate_endpoints(endpoint: &SliceEndpoint, port: u16) -> Vec<CandidateEndp
         return Vec::new();
     };
     let hints = endpoint.hints.clone().unwrap_or_default();
-    let zones: BTreeSet<String> = hints
-        .for_zones
-        .into_iter()
-        .flatten()
-        .map(|zone| zone.name)
-        .collect();
-    let nodes: BTreeSet<String> = hints
-        .for_nodes
-        .into_iter()
-        .flatten()
-        .map(|node| node.name)
-        .collect();
+    let zones = hints.for_zones.into_iter().flatten();
+    let zones: BTreeSet<String> = zones.map(|zone| zone.name).collect();
+    let nodes = hints.for_nodes.into_iter().flatten();
+    let nodes: BTreeSet<String> = nodes.map(|node| node.name).collect();
     endpoint
         .addresses
         .iter()
@@ -289,7 +264,7 @@ fn candidate_endpoints(endpoint: &SliceEndpoint, port: u16) -> Vec<CandidateEndp
         .collect()
 }
 
-fn protocol(name: Option<&str>) -> Option<ServiceProtocol> {
+pub(crate) fn protocol(name: Option<&str>) -> Option<ServiceProtocol> {
     match name {
         None | Some("TCP") => Some(ServiceProtocol::Tcp),
         Some("UDP") => Some(ServiceProtocol::Udp),
@@ -298,7 +273,8 @@ fn protocol(name: Option<&str>) -> Option<ServiceProtocol> {
     }
 }
 
-fn number(port: i32) -> Option<u16> {
+/// A port that can be used.
+pub(crate) fn port_number(port: i32) -> Option<u16> {
     u16::try_from(port).ok().filter(|port| *port != 0)
 }
 
@@ -347,25 +323,18 @@ fn near(candidate: &Candidate, port: &CandidatePort, place: &Place) -> Vec<Endpo
     let ready = || all().filter(|endpoint| endpoint.endpoint.state == EndpointState::Ready);
     let by_node = |endpoint: &&CandidateEndpoint| endpoint.nodes.contains(&place.node);
     let by_zone = |endpoint: &&CandidateEndpoint| {
-        place
-            .zone
-            .as_ref()
-            .is_some_and(|zone| endpoint.zones.contains(zone))
+        let zone = place.zone.as_ref();
+        zone.is_some_and(|zone| endpoint.zones.contains(zone))
     };
-    let plain = |chosen: Vec<&CandidateEndpoint>| {
-        chosen
-            .into_iter()
-            .map(|endpoint| endpoint.endpoint)
-            .collect()
-    };
+    let plain = |chosen: &CandidateEndpoint| chosen.endpoint;
     if candidate.only_this_node {
-        return plain(all().filter(here).collect());
+        return all().filter(here).map(plain).collect();
     }
     if ready().all(|endpoint| !endpoint.nodes.is_empty()) && ready().any(|one| by_node(&one)) {
-        return plain(ready().filter(by_node).collect());
+        return ready().filter(by_node).map(plain).collect();
     }
     if ready().all(|endpoint| !endpoint.zones.is_empty()) && ready().any(|one| by_zone(&one)) {
-        return plain(ready().filter(by_zone).collect());
+        return ready().filter(by_zone).map(plain).collect();
     }
-    plain(all().collect())
+    all().map(plain).collect()
 }

@@ -7,6 +7,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::expand::covers;
 use crate::flow::port_words;
+use crate::lists::join;
 
 /// IPv4 networks that no public host has an address in: RFC 6890 and multicast.
 const NOT_PUBLIC_V4: [([u8; 4], u8); 12] = [
@@ -36,18 +37,17 @@ const NOT_PUBLIC_V6: [([u16; 2], u8); 4] = [
 const MANY_NETWORKS: usize = 4;
 
 /// The rules of one accepted object, those for the way back included.
-pub(crate) struct Object<'a> {
-    pub(crate) name: &'a str,
+pub(crate) struct Object {
+    pub(crate) name: String,
     /// Its rules, in order.
-    pub(crate) rules: Vec<&'a Rule>,
+    pub(crate) rules: Vec<Rule>,
 }
 
 /// Advice about the accepted objects of a group, by object: names of objects with messages.
-pub(crate) fn policy_warnings(objects: &[Object<'_>]) -> Vec<(String, String)> {
-    let permits = |object: &Object<'_>| -> Vec<Rule> {
-        let permit = |rule: &&&Rule| rule.action == Action::Permit;
-        let rules = object.rules.iter().filter(permit);
-        rules.map(|rule| (*rule).clone()).collect()
+pub(crate) fn policy_warnings(objects: &[Object]) -> Vec<(String, String)> {
+    let permits = |object: &Object| -> Vec<Rule> {
+        let permit = |rule: &&Rule| rule.action == Action::Permit;
+        object.rules.iter().filter(permit).cloned().collect()
     };
     let all: Vec<Rule> = objects.iter().flat_map(permits).collect();
     let mut found = Vec::new();
@@ -58,7 +58,7 @@ pub(crate) fn policy_warnings(objects: &[Object<'_>]) -> Vec<(String, String)> {
             .filter_map(exposure)
             .chain(own.iter().filter_map(|rule| missing_mirror(rule, &all)))
             .chain(summary(&own));
-        found.extend(messages.map(|message| (object.name.to_owned(), message)));
+        found.extend(messages.map(|message| (object.name.clone(), message)));
     }
     found
 }
@@ -94,7 +94,6 @@ fn is_private(network: &IpNet) -> bool {
 /// A rule whose ends differ needs one for the way back, unless nobody answers from its destination.
 fn missing_mirror(rule: &Rule, permits: &[Rule]) -> Option<String> {
     let back = Rule {
-        name: format!("{}-back", rule.name),
         source: rule.destination,
         destination: rule.source,
         source_ports: rule.destination_ports.clone(),
@@ -134,12 +133,11 @@ fn summary(permits: &[Rule]) -> Option<String> {
     let joined = IpNet::aggregate(&networks);
     let worth = networks.len() >= MANY_NETWORKS && joined.len().saturating_mul(2) <= networks.len();
     worth.then(|| {
-        let words: Vec<String> = joined.iter().map(ToString::to_string).collect();
         format!(
             "{} permit rules are for adjacent networks that {} would cover ({}); fewer, wider rules take fewer SAs",
             networks.len(),
             joined.len(),
-            words.join(", ")
+            join(&joined, ", ")
         )
     })
 }

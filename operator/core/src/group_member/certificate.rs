@@ -112,16 +112,12 @@ pub fn judge<'a>(wanted: &Wanted, facts: &Facts<'a>) -> Result<&'a GetVpnGroup, 
         return Err(Refusal::new("NoGroup", message));
     };
     let authentication = &group.spec.authentication;
-    let issuer = authentication
-        .certificate
-        .clone()
-        .unwrap_or_default()
-        .issuer;
+    let source = authentication.certificate.clone().unwrap_or_default();
     if authentication.mode != AuthenticationMode::Certificate {
         let message = format!("members of group `{name}` have pre-shared keys");
         return Err(Refusal::new("NoCertificates", message));
     }
-    if issuer != CertificateIssuer::Internal {
+    if source.issuer != CertificateIssuer::Internal {
         let message =
             format!("certificates of group `{name}` come from an authority of your own; ask there");
         return Err(Refusal::new("OtherAuthority", message));

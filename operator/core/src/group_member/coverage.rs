@@ -9,9 +9,10 @@ use crds::v1alpha1::{
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 
+use super::pods::addresses;
 use crate::conditions::Finding;
 use crate::expand::{both_ways, covers};
-use crate::versions::first_few;
+use crate::lists::{distinct, first_few, join};
 
 /// Condition, there while it holds: pods send unencrypted, and nothing says that they should.
 pub const TRAFFIC_IN_CLEAR: &str = "TrafficInClear";
@@ -35,19 +36,9 @@ pub struct Place {
 impl Place {
     /// The place of a pod, as its status tells it.
     pub fn of(pod: &Pod) -> Self {
-        let status = pod.status.iter();
-        let mut addresses: Vec<IpAddr> = status
-            .flat_map(|status| {
-                let all = status.pod_ips.iter().flatten().map(|one| one.ip.as_str());
-                all.chain(status.pod_ip.as_deref())
-            })
-            .filter_map(|address| address.parse().ok())
-            .collect();
-        addresses.sort_unstable();
-        addresses.dedup();
         Self {
             pod: pod.metadata.name.clone().unwrap_or_default(),
-            addresses,
+            addresses: distinct(addresses(pod)),
         }
     }
 }
@@ -141,24 +132,14 @@ pub fn finding(policy: &GroupPolicy, member: &GroupMember, places: &[Place]) -> 
             let rule = rules.find(|rule| rule.action == Action::Permit && !is_multicast(rule))?;
             Some((&association.name, rule))
         })?;
-    let pods: Vec<String> = found
-        .iter()
-        .map(|pod| {
-            let addresses: Vec<String> = pod.addresses.iter().map(IpAddr::to_string).collect();
-            format!("`{}` ({})", pod.pod, addresses.join(", "))
-        })
-        .collect();
-    (!pods.is_empty()).then(|| {
-        let message = format!(
-            "no Permit rule of group `{}` has the address of {}: what they send from there is not encrypted; write the pod network into `source` and `destination` under `spec.rules` of SecurityAssociation `{association}`, whose rule `{}` is from {} to {}, or add a rule with `action: Deny` for it if it is to stay unencrypted",
-            policy.name,
-            first_few(&pods),
-            rule.name,
-            rule.source,
-            rule.destination
-        );
-        Finding::new(TRAFFIC_IN_CLEAR, true, reason, message)
-    })
+    let with_addresses =
+        |pod: &InClear<'_>| format!("`{}` ({})", pod.pod, join(&pod.addresses, ", "));
+    let pods = first_few(found.iter().map(with_addresses))?;
+    let message = format!(
+        "no Permit rule of group `{}` has the address of {pods}: what they send from there is not encrypted; write the pod network into `source` and `destination` under `spec.rules` of SecurityAssociation `{association}`, whose rule `{}` is from {} to {}, or add a rule with `action: Deny` for it if it is to stay unencrypted",
+        policy.name, rule.name, rule.source, rule.destination
+    );
+    Some(Finding::new(TRAFFIC_IN_CLEAR, true, reason, message))
 }
 
 /// Rules for a flow of a member's own list, which holds for the way back as well.

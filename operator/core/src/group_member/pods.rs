@@ -1,12 +1,11 @@
 //! Pods with a sidecar, as far as their status tells.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crds::node_member::ANNOTATION;
 use crds::pod::{CONTAINER, NO_TUN_DEVICE};
 use crds::v1alpha1::GroupMember;
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use crate::labels;
@@ -66,16 +65,14 @@ pub fn is_concerned(pod: &Pod, member: &str, members: &Selectors<'_>) -> bool {
 /// Whether the pod became a member by a GroupMember that is gone, and none of `members` has taken it over. It goes on until it
 /// is restarted.
 pub fn is_left_behind(pod: &Pod, members: &Selectors<'_>) -> bool {
-    let leaves = has_ended(pod) || pod.metadata.deletion_timestamp.is_some();
     labels::role(&pod.metadata) == Some(labels::MEMBER)
-        && !leaves
+        && !is_going(pod)
         && concerned(pod, members).is_empty()
 }
 
 /// Whether the pod's member runs outside of it, by the agent of its node.
 pub fn has_member_on_node(pod: &Pod) -> bool {
-    let annotations = pod.metadata.annotations.as_ref();
-    annotations.is_some_and(|all| all.contains_key(ANNOTATION))
+    labels::annotation(&pod.metadata, ANNOTATION).is_some()
 }
 
 /// Whether everything in a pod has ended for good. One that is being deleted may still work.
@@ -85,15 +82,43 @@ pub fn has_ended(pod: &Pod) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
+/// Whether a pod has ended or is being deleted.
+pub fn is_going(pod: &Pod) -> bool {
+    has_ended(pod) || pod.metadata.deletion_timestamp.is_some()
+}
+
+/// Whether the condition `Ready` of a pod holds.
+pub fn is_ready(pod: &Pod) -> bool {
+    let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
+    conditions.any(|it| it.type_ == "Ready" && it.status == "True")
+}
+
+/// The addresses of a pod, the primary one first.
+pub fn addresses(pod: &Pod) -> Vec<IpAddr> {
+    let mut found: Vec<IpAddr> = Vec::new();
+    if let Some(status) = &pod.status {
+        let many = status.pod_ips.iter().flatten().map(|address| &address.ip);
+        for address in status.pod_ip.iter().chain(many) {
+            if let Ok(address) = address.parse()
+                && !found.contains(&address)
+            {
+                found.push(address);
+            }
+        }
+    }
+    found
+}
+
+/// All containers of a pod, in the order in which they start.
+pub(crate) fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+    let spec = pod.spec.iter();
+    spec.flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers))
+}
+
 /// Whether a pod has no member any more: it has ended, or has left while it runs.
 pub fn has_departed(pod: &Pod) -> bool {
-    let inject = pod
-        .metadata
-        .labels
-        .as_ref()
-        .and_then(|it| it.get(labels::INJECT));
-    let has_left =
-        labels::role(&pod.metadata).is_none() && inject.is_some_and(|it| it == labels::DISABLED);
+    let inject = labels::get(&pod.metadata, labels::INJECT);
+    let has_left = labels::role(&pod.metadata).is_none() && inject == Some(labels::DISABLED);
     has_left || has_ended(pod)
 }
 
@@ -157,28 +182,18 @@ fn chooses(member: &str, members: &Selectors<'_>, pod: &ObjectMeta) -> bool {
 
 /// Those of `members` that choose a pod.
 fn choosing<'a>(pod: &ObjectMeta, members: &Selectors<'a>) -> Vec<&'a GroupMember> {
-    let none = BTreeMap::new();
-    let pod = PodLabels {
-        labels: pod.labels.as_ref().unwrap_or(&none),
-        annotations: pod.annotations.as_ref().unwrap_or(&none),
-    };
-    members.of_pod(pod).unwrap_or_default()
+    members.of_pod(PodLabels::of(pod)).unwrap_or_default()
 }
 
 impl MemberPod {
     /// The view of a pod; none for one that has ended or is about to.
     pub fn new(pod: &Pod) -> Option<Self> {
-        if has_ended(pod) || is_ending(pod) || pod.metadata.deletion_timestamp.is_some() {
+        if is_going(pod) || is_ending(pod) {
             return None;
         }
         let status = pod.status.as_ref();
         let spec = pod.spec.as_ref()?;
-        let containers = spec
-            .init_containers
-            .iter()
-            .flatten()
-            .chain(&spec.containers);
-        let sidecar_image = containers
+        let sidecar_image = containers(pod)
             .filter(|container| container.name == CONTAINER)
             .find_map(|container| container.image.clone());
         let container: Option<&ContainerStatus> = status.and_then(|status| {

@@ -1,13 +1,11 @@
 //! Selectors that fit no pod: often a label is misspelt, and what it was meant for runs unencrypted.
 
-use std::collections::BTreeMap;
-
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::conditions::Finding;
 use crate::labels;
-use crate::versions::first_few;
+use crate::lists::{distinct, first_few, join};
 
 /// Condition, there while it holds: no pod of the namespace has the labels that are asked for.
 pub const NO_MATCHING_PODS: &str = "NoMatchingPods";
@@ -28,8 +26,7 @@ const GENERATED: [&str; 6] = [
 /// counts: its like comes again.
 pub fn finding(member: &GroupMember, pods: &[ObjectMeta]) -> Option<Finding> {
     let wanted = &member.spec.pod_selector.as_ref()?.match_labels;
-    let none = BTreeMap::new();
-    let all = || pods.iter().map(|pod| pod.labels.as_ref().unwrap_or(&none));
+    let all = || pods.iter().map(labels::of);
     if wanted.is_empty() || all().any(|pod| labels::fit(pod, wanted)) {
         return None;
     }
@@ -39,34 +36,20 @@ pub fn finding(member: &GroupMember, pods: &[ObjectMeta]) -> Option<Finding> {
             let role = pod.get(labels::ROLE).map(String::as_str);
             role != Some(labels::KEY_SERVER)
         });
-        let mut found: Vec<String> = of_others
-            .flatten()
-            .filter(|(label, _)| take(label))
-            .map(write)
-            .collect();
-        found.sort_unstable();
-        found.dedup();
-        found
+        let found = of_others.flatten().filter(|(label, _)| take(label));
+        first_few(distinct(found.map(write)))
     };
     // Other values of the same labels are the likeliest.
-    let mut near = those(&|label| wanted.contains_key(label));
-    if near.is_empty() {
-        near = those(&|label| !GENERATED.contains(&label) && !label.contains("getvpn.dev/"));
-    }
-    let here = if near.is_empty() {
-        "there is no other pod here".to_owned()
-    } else {
-        format!("pods here have {}", first_few(&near))
+    let near = those(&|label| wanted.contains_key(label))
+        .or_else(|| those(&|label| !GENERATED.contains(&label) && !label.contains("getvpn.dev/")));
+    let here = match near {
+        Some(near) => format!("pods here have {near}"),
+        None => "there is no other pod here".to_owned(),
     };
-    let wanted: Vec<String> = wanted.iter().map(write).collect();
     let message = format!(
         "there is no pod with {} yet; {here}; if such pods are not still to come, correct `spec.podSelector.matchLabels`",
-        wanted.join(" and ")
+        join(wanted.iter().map(write), " and ")
     );
-    Some(Finding::new(
-        NO_MATCHING_PODS,
-        true,
-        SELECTOR_FITS_NO_POD,
-        message,
-    ))
+    let finding = Finding::new(NO_MATCHING_PODS, true, SELECTOR_FITS_NO_POD, message);
+    Some(finding)
 }

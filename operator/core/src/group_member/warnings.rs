@@ -21,10 +21,8 @@ pub fn member_warnings(member: &GroupMember) -> Vec<String> {
 /// A machine that fails closed, and that nobody can reach to set it right before its first registration.
 fn lockout(member: &GroupMember) -> Vec<String> {
     let spec = &member.spec;
-    let annotations = member.metadata.annotations.as_ref();
-    let meant = annotations
-        .and_then(|annotations| annotations.get(labels::MANAGEMENT_ACCESS))
-        .is_some_and(|access| access == labels::NOBODY);
+    let access = labels::annotation(&member.metadata, labels::MANAGEMENT_ACCESS);
+    let meant = access == Some(labels::NOBODY);
     if spec.pod_selector.is_some() || spec.failure_mode != FailureMode::FailClosed || meant {
         return Vec::new();
     }

@@ -11,7 +11,6 @@ use crate::selection::name;
 /// refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
-    /// A GroupMember names a group that there is not.
     #[error(
         "GroupMember `{member}` names GetVpnGroup `{group}`, which is not in this namespace; create it first"
     )]
@@ -21,7 +20,6 @@ pub enum Conflict {
         "GroupMember `{member}` has `placement: Node`, and group `{group}` authenticates by pre-shared key, which agents of nodes do not have; use certificates, or `placement: Sidecar`"
     )]
     PreSharedKeyOnNode { member: String, group: String },
-    /// Two name the same group.
     #[error(
         "GroupMembers `{one}` and `{other}` both take part in group `{group}`; a pod can do so once"
     )]
@@ -30,7 +28,6 @@ pub enum Conflict {
         other: String,
         group: String,
     },
-    /// Two groups have one number.
     #[error(
         "GroupMembers `{one}` and `{other}` take part in groups that both have `groupID` {number}, by which a pod tells groups apart; choose the pod for one of them"
     )]
@@ -48,7 +45,6 @@ pub enum Conflict {
         other: String,
         field: &'static str,
     },
-    /// Two groups would encrypt the same packets.
     #[error(
         "groups `{one}` and `{other}` both encrypt some packets: rule `{one_rule}` overlaps rule `{other_rule}`; a pod can be in both only when their rules are apart"
     )]

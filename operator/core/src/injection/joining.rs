@@ -6,8 +6,8 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::Catalog;
 use crate::group::age;
-use crate::selection::belongs;
-use crate::selection::name;
+use crate::group_member::pods::containers;
+use crate::selection::{belongs, name};
 
 /// By which GroupMembers a running pod takes part.
 #[derive(Clone, Debug, PartialEq)]
@@ -50,12 +50,7 @@ fn can_authenticate(pod: &Pod, group: &GetVpnGroup) -> bool {
     }
     let name = group.metadata.name.as_deref().unwrap_or_default();
     let place = format!("{PRE_SHARED_KEY_DIRECTORY}/{name}");
-    let spec = pod.spec.as_ref();
-    let containers = spec.into_iter().flat_map(|spec| {
-        let init = spec.init_containers.iter().flatten();
-        init.chain(&spec.containers)
-    });
-    containers
+    containers(pod)
         .filter(|container| container.name == CONTAINER)
         .flat_map(|container| container.volume_mounts.iter().flatten())
         .any(|mount| mount.mount_path == place)

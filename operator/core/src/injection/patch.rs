@@ -1,28 +1,28 @@
 //! What is added to a pod, as operations of a JSON Patch (RFC 6902) of the one kind `add`.
 
 use crds::v1alpha1::GroupMember;
-use serde::{Serialize, Serializer, ser::SerializeStruct};
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::{Catalog, Template, record, sidecar};
 use crate::labels;
 use crate::selection::name;
 
 /// One operation: `value` is put at `path`; into a list before what is there, at a field in its place.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
+#[serde(tag = "op", rename = "add")]
 pub struct Addition {
     /// Where (RFC 6901).
     pub path: String,
     pub value: Value,
 }
 
-impl Serialize for Addition {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut operation = serializer.serialize_struct("Addition", 3)?;
-        operation.serialize_field("op", "add")?;
-        operation.serialize_field("path", &self.path)?;
-        operation.serialize_field("value", &self.value)?;
-        operation.end()
+impl Addition {
+    fn new(path: impl Into<String>, value: impl Into<Value>) -> Self {
+        Self {
+            path: path.into(),
+            value: value.into(),
+        }
     }
 }
 
@@ -40,12 +40,12 @@ pub(super) fn additions(
             crds::pod::CONTAINER
         ));
     }
-    let container = sidecar::container(members, catalog, template);
-    let volumes = sidecar::volumes(members, catalog, template);
+    let mounted = sidecar::volumes(members, catalog, template).into_iter();
+    let (volumes, mounts): (Vec<Value>, Vec<Value>) = mounted.unzip();
+    let container = sidecar::container(members, catalog, template, mounts);
     // A pod that lost its container to another webhook may have kept its volumes.
-    let again = pod
-        .pointer("/metadata/annotations")
-        .and_then(|annotations| annotations.get(labels::INJECTED))
+    let again = pod["metadata"]["annotations"]
+        .get(labels::INJECTED)
         .is_some();
     let taken = |volume: &&Value| {
         let theirs = sidecar::list(pod, "/spec/volumes");
@@ -89,11 +89,8 @@ pub(super) fn own_labels(names: &[String]) -> Vec<(String, String)> {
 
 /// The local volumes that may go with the pod: those that its owner names, and ours. Nothing in them is worth a node.
 fn evictable(pod: &Value, volumes: &[Value]) -> String {
-    let stated = pod
-        .pointer("/metadata/annotations")
-        .and_then(|annotations| annotations.get(labels::SAFE_TO_EVICT))
-        .and_then(Value::as_str)
-        .unwrap_or_default();
+    let stated = &pod["metadata"]["annotations"][labels::SAFE_TO_EVICT];
+    let stated = stated.as_str().unwrap_or_default();
     let mut names: Vec<&str> = stated.split(',').filter(|name| !name.is_empty()).collect();
     let is_local = |volume: &&Value| {
         ["emptyDir", "hostPath"]
@@ -112,10 +109,7 @@ fn evictable(pod: &Value, volumes: &[Value]) -> String {
 /// What lets a pod without a sidecar be counted by the GroupMembers that choose it.
 pub(super) fn mark_outsider(pod: &Value, members: &[&GroupMember]) -> Vec<Addition> {
     let mut patch = Vec::new();
-    let role = pod
-        .pointer("/metadata/labels")
-        .and_then(|map| map.get(labels::ROLE))
-        .and_then(Value::as_str);
+    let role = pod["metadata"]["labels"][labels::ROLE].as_str();
     if role != Some(labels::OUTSIDER) && !members.is_empty() {
         let label = vec![(labels::ROLE.to_owned(), labels::OUTSIDER.to_owned())];
         put(&mut patch, pod, "/metadata/labels", label);
@@ -130,32 +124,18 @@ fn exists(pod: &Value, place: &str) -> bool {
 
 fn insert_first(patch: &mut Vec<Addition>, pod: &Value, place: &str, value: Value) {
     patch.push(if exists(pod, place) {
-        Addition {
-            path: format!("{place}/0"),
-            value,
-        }
+        Addition::new(format!("{place}/0"), value)
     } else {
-        Addition {
-            path: place.to_owned(),
-            value: Value::Array(vec![value]),
-        }
+        Addition::new(place, vec![value])
     });
 }
 
 fn append(patch: &mut Vec<Addition>, pod: &Value, place: &str, values: Vec<Value>) {
-    if values.is_empty() {
-        return;
-    }
     if exists(pod, place) {
-        patch.extend(values.into_iter().map(|value| Addition {
-            path: format!("{place}/-"),
-            value,
-        }));
-    } else {
-        patch.push(Addition {
-            path: place.to_owned(),
-            value: Value::Array(values),
-        });
+        let at_end = |value| Addition::new(format!("{place}/-"), value);
+        patch.extend(values.into_iter().map(at_end));
+    } else if !values.is_empty() {
+        patch.push(Addition::new(place, values));
     }
 }
 
@@ -166,19 +146,11 @@ pub(super) fn put(
     entries: Vec<(String, String)>,
 ) {
     if exists(pod, place) {
-        patch.extend(entries.into_iter().map(|(key, value)| Addition {
-            path: format!("{place}/{}", escaped(&key)),
-            value: Value::String(value),
-        }));
+        for (key, value) in entries {
+            patch.push(Addition::new(format!("{place}/{}", escaped(&key)), value));
+        }
     } else {
-        let map: Map<String, Value> = entries
-            .into_iter()
-            .map(|(key, value)| (key, Value::String(value)))
-            .collect();
-        patch.push(Addition {
-            path: place.to_owned(),
-            value: Value::Object(map),
-        });
+        patch.push(Addition::new(place, Value::from_iter(entries)));
     }
 }
 

@@ -5,10 +5,10 @@ use crds::pod;
 use crds::v1alpha1::{
     AuthenticationMode, Encapsulation, FailureMode, GroupMember, GroupRef, LogLevel, Resources,
 };
-use k8s_openapi::api::core::v1::Volume;
 use serde_json::{Map, Value, json};
 
 use super::Catalog;
+use crate::lists::distinct;
 use crate::traces::Collector;
 
 /// Volume with what enrolment needs.
@@ -92,12 +92,10 @@ impl std::str::FromStr for TunDevice {
 /// What is wrong with a sidecar. The same things are checked by the admission policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Defect {
-    /// It is not there.
     #[error(
         "the sidecar `getvpn` was removed from `initContainers`; another webhook may have dropped it"
     )]
     Missing,
-    /// Others start before it.
     #[error(
         "the sidecar `getvpn` must be the first of `initContainers`, or what comes before it would run unprotected"
     )]
@@ -110,7 +108,6 @@ pub enum Defect {
     /// It cannot install firewall rules.
     #[error("the sidecar `getvpn` must have the capability NET_ADMIN")]
     Capability,
-    /// Others would not wait for it.
     #[error("the sidecar `getvpn` must have a `startupProbe`, for which the other containers wait")]
     StartupProbe,
 }
@@ -147,7 +144,7 @@ pub(super) fn present(pod: &Value) -> bool {
 }
 
 fn is_ours(container: &Value) -> bool {
-    container.get("name").and_then(Value::as_str) == Some(pod::CONTAINER)
+    name_of(container) == pod::CONTAINER
 }
 
 /// A container of the application that mounts a volume of the sidecar, and the volume: it would have the member's key, its token,
@@ -170,19 +167,13 @@ pub(super) fn borrower(pod: &Value) -> Option<(&str, &str)> {
 
 /// The name of a container, volume or mount.
 pub(super) fn name_of(value: &Value) -> &str {
-    value
-        .get("name")
-        .and_then(Value::as_str)
-        .unwrap_or_default()
+    value["name"].as_str().unwrap_or_default()
 }
 
 /// The list at a place; empty when there is none.
 pub(super) fn list<'a>(value: &'a Value, place: &str) -> &'a [Value] {
-    value
-        .pointer(place)
-        .and_then(Value::as_array)
-        .map(Vec::as_slice)
-        .unwrap_or_default()
+    let list = value.pointer(place).and_then(Value::as_array);
+    list.map_or(&[], Vec::as_slice)
 }
 
 /// What people should know of these members, none longer than 120 characters.
@@ -213,6 +204,7 @@ pub(super) fn container(
     members: &[&GroupMember],
     catalog: &Catalog<'_>,
     template: &Template,
+    mounts: Vec<Value>,
 ) -> Value {
     let mut container = json!({
         "name": pod::CONTAINER,
@@ -244,7 +236,7 @@ pub(super) fn container(
         "readinessProbe": probe("ready", 5, 2),
         "livenessProbe": probe("live", 10, 6),
         "terminationMessagePolicy": "FallbackToLogsOnError",
-        "volumeMounts": mounts(members, catalog, template),
+        "volumeMounts": mounts,
     });
     if let (TunDevice::Resource(name), Some(resources)) =
         (&template.tun, container.get_mut("resources"))
@@ -271,85 +263,67 @@ fn capabilities(members: &[&GroupMember], catalog: &Catalog<'_>) -> &'static [&'
     }
 }
 
-/// The volumes, in order.
+/// The volumes, in order, each with its mount.
 pub(super) fn volumes(
     members: &[&GroupMember],
     catalog: &Catalog<'_>,
     template: &Template,
-) -> Vec<Value> {
+) -> Vec<(Value, Value)> {
     let files = [pod::TRUST_FILE, pod::ENDPOINT_FILE, pod::SERVER_NAME_FILE]
         .map(|file| json!({ "key": file, "path": file }));
+    let enrolment = json!({
+        "name": ENROLMENT_VOLUME,
+        "projected": {
+            "defaultMode": 0o400,
+            "sources": [
+                { "serviceAccountToken": {
+                    "audience": pod::TOKEN_AUDIENCE,
+                    "expirationSeconds": TOKEN_SECONDS,
+                    "path": pod::TOKEN_FILE,
+                } },
+                { "configMap": { "name": pod::ENROLMENT_CONFIG_MAP, "items": files } },
+            ],
+        },
+    });
+    let state = json!({
+        "name": STATE_VOLUME,
+        "emptyDir": { "medium": "Memory", "sizeLimit": STATE_SIZE },
+    });
+    let mounted = |volume: Value, path: &str, read_only: bool| {
+        let mut mount = json!({ "name": volume["name"], "mountPath": path });
+        if read_only {
+            mount["readOnly"] = json!(true);
+        }
+        (volume, mount)
+    };
     let mut volumes = vec![
-        json!({
-            "name": ENROLMENT_VOLUME,
-            "projected": {
-                "defaultMode": 0o400,
-                "sources": [
-                    { "serviceAccountToken": {
-                        "audience": pod::TOKEN_AUDIENCE,
-                        "expirationSeconds": TOKEN_SECONDS,
-                        "path": pod::TOKEN_FILE,
-                    } },
-                    { "configMap": {
-                        "name": pod::ENROLMENT_CONFIG_MAP,
-                        "items": files,
-                    } },
-                ],
-            },
-        }),
-        json!({
-            "name": STATE_VOLUME,
-            "emptyDir": { "medium": "Memory", "sizeLimit": STATE_SIZE },
-        }),
+        mounted(enrolment, pod::ENROLMENT_DIRECTORY, true),
+        mounted(state, pod::STATE_DIRECTORY, false),
     ];
     if template.tun == TunDevice::HostPath {
-        volumes.push(json!({
+        let volume = json!({
             "name": TUN_VOLUME,
             "hostPath": { "path": pod::TUN_DEVICE, "type": "CharDevice" },
-        }));
+        });
+        volumes.push(mounted(volume, pod::TUN_DEVICE, false));
     }
-    if let Some((volume, _)) = authorities(template) {
-        volumes.push(json!(volume));
+    let collector = template.traces.as_ref();
+    if let Some((volume, path)) = collector.and_then(|it| it.volume(COLLECTOR_VOLUME)) {
+        volumes.push(mounted(json!(volume), path, true));
     }
     for (group, secret) in pre_shared_keys(members, catalog) {
-        volumes.push(json!({
+        let volume = json!({
             "name": format!("{PRE_SHARED_KEY_VOLUME}{group}"),
             "secret": {
                 "secretName": secret,
                 "defaultMode": 0o400,
-                "items": [{
-                    "key": pod::PRE_SHARED_KEY_ENTRY,
-                    "path": pod::PRE_SHARED_KEY_ENTRY,
-                }],
+                "items": [{ "key": pod::PRE_SHARED_KEY_ENTRY, "path": pod::PRE_SHARED_KEY_ENTRY }],
             },
-        }));
+        });
+        let path = format!("{}/{group}", pod::PRE_SHARED_KEY_DIRECTORY);
+        volumes.push(mounted(volume, &path, true));
     }
     volumes
-}
-
-fn mounts(members: &[&GroupMember], catalog: &Catalog<'_>, template: &Template) -> Vec<Value> {
-    let mut mounts = vec![
-        json!({ "name": ENROLMENT_VOLUME, "mountPath": pod::ENROLMENT_DIRECTORY, "readOnly": true }),
-        json!({ "name": STATE_VOLUME, "mountPath": pod::STATE_DIRECTORY }),
-    ];
-    if template.tun == TunDevice::HostPath {
-        mounts.push(json!({ "name": TUN_VOLUME, "mountPath": pod::TUN_DEVICE }));
-    }
-    if let Some((volume, path)) = authorities(template) {
-        mounts.push(json!({ "name": volume.name, "mountPath": path, "readOnly": true }));
-    }
-    for (group, _) in pre_shared_keys(members, catalog) {
-        mounts.push(json!({
-            "name": format!("{PRE_SHARED_KEY_VOLUME}{group}"),
-            "mountPath": format!("{}/{group}", pod::PRE_SHARED_KEY_DIRECTORY),
-            "readOnly": true,
-        }));
-    }
-    mounts
-}
-
-fn authorities(template: &Template) -> Option<(Volume, &'static str)> {
-    template.traces.as_ref()?.volume(COLLECTOR_VOLUME)
 }
 
 /// Groups that authenticate by pre-shared key, and their Secrets.
@@ -359,11 +333,8 @@ fn pre_shared_keys<'a>(members: &[&GroupMember], catalog: &Catalog<'a>) -> Vec<(
         .filter_map(|member| catalog.group_of(member))
         .filter(|group| group.spec.authentication.mode == AuthenticationMode::PreSharedKey)
         .filter_map(|group| {
-            let secret = group
-                .spec
-                .authentication
-                .pre_shared_key_secret_ref
-                .as_ref()?;
+            let authentication = &group.spec.authentication;
+            let secret = authentication.pre_shared_key_secret_ref.as_ref()?;
             Some((group.metadata.name.as_deref()?, secret.name.as_str()))
         })
         .collect()
@@ -371,12 +342,7 @@ fn pre_shared_keys<'a>(members: &[&GroupMember], catalog: &Catalog<'a>) -> Vec<(
 
 /// What the pod's member has to know before it is enrolled.
 pub(super) fn beginning(members: &[&GroupMember]) -> NodeMember {
-    let mut interfaces: Vec<String> = members
-        .iter()
-        .flat_map(|member| member.spec.interfaces.iter().cloned())
-        .collect();
-    interfaces.sort_unstable();
-    interfaces.dedup();
+    let interfaces = members.iter().flat_map(|member| &member.spec.interfaces);
     let is_open = |member: &&GroupMember| member.spec.failure_mode == FailureMode::FailOpen;
     let level = members
         .iter()
@@ -384,7 +350,7 @@ pub(super) fn beginning(members: &[&GroupMember]) -> NodeMember {
         .max_by_key(|level| verbosity(*level))
         .unwrap_or_default();
     NodeMember {
-        interfaces,
+        interfaces: distinct(interfaces.cloned()),
         failure_mode: if members.iter().any(is_open) {
             FailureMode::FailOpen
         } else {

@@ -5,8 +5,9 @@ use crds::pod::key_server_identity;
 use crds::v1alpha1::{AuthenticationMode, AuthorizationMode, CertificateIssuer, GetVpnGroup};
 
 use super::inputs::{Certificate, Inputs};
-use crate::group::{Reason, Rejection, refuse_group};
+use crate::group::{Reason, Rejection};
 use crate::names;
+use crate::rejection::Refuse as _;
 
 /// Admits every image.
 pub const ANY: &str = "*";
@@ -30,38 +31,32 @@ pub fn faults(
     own: &str,
     certified: Option<&[String]>,
 ) -> Vec<Rejection> {
-    let refuse = |field, message: &str| refuse_group(host, field, Reason::InvalidValue, message);
+    let refuse = |field, message: String| host.refuse(field, Reason::InvalidValue, message);
     let mut faults = Vec::new();
     let image = repository(&inputs.image);
     let admitted = |one: &String| one == ANY || one == image;
     if image != repository(own) && !admission.images.iter().any(admitted) {
-        faults.push(refuse(
-            "spec.keyServers.image",
-            &format!(
-                "the operator does not admit images of `{image}`, which would get the group's keys; its flag `--admitted-image` does"
-            ),
-        ));
+        let message = format!(
+            "the operator does not admit images of `{image}`, which would get the group's keys; its flag `--admitted-image` does"
+        );
+        faults.push(refuse("spec.keyServers.image", message));
     }
     if let (Some(Certificate::Secret(secret)), Some(names)) = (&inputs.certificate, certified) {
         let set = names::key_servers(&inputs.group);
         let expected = key_server_identity(&set, &inputs.namespace);
         if !names.contains(&expected) {
-            faults.push(refuse(
-                "spec.authentication.certificate.secretRef",
-                &format!(
-                    "the certificate in Secret `{secret}` is not for `{expected}`, so that the Secret is for something else"
-                ),
-            ));
+            let message = format!(
+                "the certificate in Secret `{secret}` is not for `{expected}`, so that the Secret is for something else"
+            );
+            faults.push(refuse("spec.authentication.certificate.secretRef", message));
         }
     }
     let source = host.spec.authentication.certificate.as_ref();
     let is_foreign = host.spec.authentication.mode == AuthenticationMode::Certificate
         && source.is_some_and(|source| source.issuer != CertificateIssuer::Internal);
     if is_foreign && host.spec.authorization.mode == AuthorizationMode::Disabled {
-        faults.push(refuse(
-            "spec.authorization.mode",
-            "'Disabled' lets everybody join who has any certificate of the authority in `ca.crt`, that of a web server too; name `subjects`",
-        ));
+        let message = "'Disabled' lets everybody join who has any certificate of the authority in `ca.crt`, that of a web server too; name `subjects`";
+        faults.push(refuse("spec.authorization.mode", message.to_owned()));
     }
     faults
 }

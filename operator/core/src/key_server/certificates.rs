@@ -47,14 +47,8 @@ pub enum Due {
 
 /// The certificate of the cooperative protocol and the admin API: every key server of the set, by its name.
 pub fn tls(inputs: &Inputs) -> Wanted {
-    wanted(
-        inputs,
-        names::key_servers(&inputs.group),
-        vec![format!(
-            "*.{}",
-            names::domain(&inputs.group, &inputs.namespace)
-        )],
-    )
+    let all = format!("*.{}", names::domain(&inputs.group, &inputs.namespace));
+    wanted(inputs, names::key_servers(&inputs.group), vec![all])
 }
 
 /// The certificate towards members.
@@ -66,11 +60,8 @@ pub fn ike(inputs: &Inputs) -> Wanted {
 
 /// The client certificate of the admin API, for people.
 pub fn admin(inputs: &Inputs) -> Wanted {
-    wanted(
-        inputs,
-        format!("administrator of {}", inputs.group),
-        Vec::new(),
-    )
+    let common_name = format!("administrator of {}", inputs.group);
+    wanted(inputs, common_name, Vec::new())
 }
 
 /// The client certificate of the admin API for people who read and change nothing: its subject is one of
@@ -93,13 +84,8 @@ pub fn due(wanted: &Wanted, present: Option<&Present>, now: u64) -> Option<Due> 
     if present.dns_names != wanted.dns_names {
         return Some(Due::OtherNames);
     }
-    (now >= renewal(wanted, present)).then_some(Due::Ending)
-}
-
-/// When the certificate is to be renewed, in seconds of UNIX time.
-pub fn renewal(wanted: &Wanted, present: &Present) -> u64 {
     let end = u64::try_from(present.not_after).unwrap_or(0);
-    end.saturating_sub(wanted.renew_before)
+    (now >= end.saturating_sub(wanted.renew_before)).then_some(Due::Ending)
 }
 
 /// Seconds before its end at which a certificate is renewed: never so early that a new one is due at once.

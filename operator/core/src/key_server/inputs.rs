@@ -3,11 +3,13 @@
 use std::borrow::Borrow;
 
 use crds::v1alpha1::{
-    Authentication, AuthenticationMode, CertificateIssuer, CertificateSource, ExpiredMembers,
-    GetVpnGroup, KeyServers,
+    AuthenticationMode, CertificateIssuer, CertificateSource, ExpiredMembers, GetVpnGroup,
+    KeyServers,
 };
 
-use crate::group::{Reason, Rejection, age, name, refuse_group};
+use crate::group::{Reason, Rejection, age, name};
+use crate::lists::distinct;
+use crate::rejection::Refuse as _;
 use crate::traces::Collector;
 
 /// Key servers a group can have.
@@ -86,45 +88,33 @@ impl Inputs {
         guests: &[&GetVpnGroup],
         defaults: &Defaults,
     ) -> Result<Self, Rejection> {
-        let missing =
-            |field: &str, message: &str| refuse_group(host, field, Reason::InvalidValue, message);
-        let key_servers = host
-            .spec
-            .key_servers
-            .clone()
-            .ok_or_else(|| missing("spec.keyServers", "is required for key servers"))?;
+        let invalid =
+            |field: &str, message: &str| host.refuse(field, Reason::InvalidValue, message);
+        let key_servers = host.spec.key_servers.clone();
+        let key_servers =
+            key_servers.ok_or_else(|| invalid("spec.keyServers", "is required for key servers"))?;
         let number = |field: &str, value: i32, most: usize| {
             usize::try_from(value)
                 .ok()
                 .filter(|value| (1..=most).contains(value))
-                .ok_or_else(|| missing(field, &format!("{value} is not from 1 to {most}")))
+                .ok_or_else(|| invalid(field, &format!("{value} is not from 1 to {most}")))
         };
         let port = |field: &str, value: i32| {
             number(field, value, 65_535).map(|port| u16::try_from(port).unwrap_or(u16::MAX))
         };
         let service = &key_servers.service;
         let port_of_registration = port("spec.keyServers.service.port", service.port)?;
-        let nat_traversal_port = port(
-            "spec.keyServers.service.natTraversalPort",
-            service.nat_traversal_port,
-        )?;
+        let field = "spec.keyServers.service.natTraversalPort";
+        let nat_traversal_port = port(field, service.nat_traversal_port)?;
         if port_of_registration == nat_traversal_port {
-            return Err(missing(
-                "spec.keyServers.service.natTraversalPort",
-                "must differ from `port`",
-            ));
+            return Err(invalid(field, "must differ from `port`"));
         }
-        let source = source(&host.spec.authentication);
+        let source = source(host);
         let seconds = |value: i32| u64::try_from(value).unwrap_or(0);
         let mut all: Vec<&GetVpnGroup> = vec![host];
         all.extend(guests);
-        let mut trusted_groups: Vec<String> = all
-            .iter()
-            .filter(|group| group.spec.authentication.mode == AuthenticationMode::Certificate)
-            .map(|group| name(&group.metadata))
-            .collect();
-        trusted_groups.sort_unstable();
-        trusted_groups.dedup();
+        let by_certificate = all.iter().filter(|group| is_by_certificate(group));
+        let trusted_groups = distinct(by_certificate.map(|group| name(&group.metadata)));
         Ok(Self {
             namespace: host.metadata.namespace.clone().unwrap_or_default(),
             group: name(&host.metadata),
@@ -147,12 +137,8 @@ impl Inputs {
             port: port_of_registration,
             nat_traversal_port,
             certificate: certificate(&all).map_err(|message| {
-                refuse_group(
-                    host,
-                    "spec.authentication.certificate.issuer",
-                    Reason::InvalidReference,
-                    &message,
-                )
+                let field = "spec.authentication.certificate.issuer";
+                host.refuse(field, Reason::InvalidReference, message)
             })?,
             expired_members: source.expired_members,
             pre_shared_keys: all.iter().find_map(|group| pre_shared_keys(group)),
@@ -195,45 +181,35 @@ pub fn guests<'a>(
 
 /// Whether `guest` can prove itself and its members at the key servers that serve `first`.
 fn fit(first: &GetVpnGroup, guest: &GetVpnGroup) -> Result<(), Rejection> {
-    let refuse = |field: &str, message: String| {
-        Err(refuse_group(
-            guest,
-            field,
-            Reason::InvalidReference,
-            &message,
-        ))
-    };
+    let refuse =
+        |field, message: String| Err(guest.refuse(field, Reason::InvalidReference, message));
     let first_name = name(&first.metadata);
     if let (Some(own), Some(theirs)) = (pre_shared_keys(guest), pre_shared_keys(first))
         && own != theirs
     {
-        return refuse(
-            "spec.authentication.preSharedKeySecretRef",
-            format!(
-                "must be `{theirs}`, the Secret of `{first_name}`: key servers have one key for each identity"
-            ),
+        let message = format!(
+            "must be `{theirs}`, the Secret of `{first_name}`: key servers have one key for each identity"
         );
+        return refuse("spec.authentication.preSharedKeySecretRef", message);
     }
-    let both_by_certificate = [first, guest]
-        .iter()
-        .all(|group| group.spec.authentication.mode == AuthenticationMode::Certificate);
-    let (own, theirs) = (
-        source(&guest.spec.authentication),
-        source(&first.spec.authentication),
-    );
+    let both_by_certificate = is_by_certificate(first) && is_by_certificate(guest);
+    let (own, theirs) = (source(guest), source(first));
     if both_by_certificate && (own.issuer != theirs.issuer || own.secret_ref != theirs.secret_ref) {
-        return refuse(
-            "spec.authentication.certificate",
-            format!(
-                "must name the issuer and Secret that `{first_name}` names: key servers have one certificate"
-            ),
+        let message = format!(
+            "must name the issuer and Secret that `{first_name}` names: key servers have one certificate"
         );
+        return refuse("spec.authentication.certificate", message);
     }
     Ok(())
 }
 
-fn source(authentication: &Authentication) -> CertificateSource {
-    authentication.certificate.clone().unwrap_or_default()
+fn is_by_certificate(group: &GetVpnGroup) -> bool {
+    group.spec.authentication.mode == AuthenticationMode::Certificate
+}
+
+fn source(group: &GetVpnGroup) -> CertificateSource {
+    let source = &group.spec.authentication.certificate;
+    source.clone().unwrap_or_default()
 }
 
 fn pre_shared_keys(group: &GetVpnGroup) -> Option<String> {
@@ -242,13 +218,10 @@ fn pre_shared_keys(group: &GetVpnGroup) -> Option<String> {
 }
 
 fn certificate(groups: &[&GetVpnGroup]) -> Result<Option<Certificate>, String> {
-    let by_certificate = groups
-        .iter()
-        .find(|group| group.spec.authentication.mode == AuthenticationMode::Certificate);
-    let Some(group) = by_certificate else {
+    let Some(group) = groups.iter().find(|group| is_by_certificate(group)) else {
         return Ok(None);
     };
-    let source = source(&group.spec.authentication);
+    let source = source(group);
     match (source.issuer, source.secret_ref) {
         (CertificateIssuer::Internal, _) => Ok(Some(Certificate::Internal)),
         (CertificateIssuer::Secret, Some(reference)) => {

@@ -7,7 +7,9 @@ use std::net::IpAddr;
 use crds::admin::status::{RefusedPeer, ServerRole, ServerStatus};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crate::group_member::pods::is_ready;
 use crate::{labels, names};
 
 /// Everything that was observed about a set of key servers.
@@ -209,11 +211,9 @@ impl Cooperation {
             .count()
     }
 
-    /// Whether a key server of the set belongs to the cooperation.
-    pub fn contains(&self, ordinal: usize) -> bool {
-        self.members
-            .iter()
-            .any(|member| member.ordinal == Some(ordinal))
+    /// A key server of the set, if it belongs to the cooperation.
+    pub fn member(&self, ordinal: usize) -> Option<&Cooperating> {
+        self.members.iter().find(|it| it.ordinal == Some(ordinal))
     }
 }
 
@@ -226,23 +226,15 @@ impl SetView {
             .and_then(|claim| claim.spec.as_ref())
             .and_then(|spec| spec.resources.as_ref())
             .and_then(|resources| resources.requests.as_ref());
+        let seen = set.status.as_ref().and_then(|it| it.observed_generation);
         Self {
             uid: set.metadata.uid.clone().unwrap_or_default(),
             replicas: spec
                 .and_then(|spec| spec.replicas)
                 .and_then(|replicas| usize::try_from(replicas).ok())
                 .unwrap_or(1),
-            template_hash: spec
-                .and_then(|spec| spec.template.metadata.as_ref())
-                .and_then(|metadata| metadata.annotations.as_ref())
-                .and_then(|annotations| annotations.get(labels::TEMPLATE_HASH))
-                .cloned(),
-            settled: set.metadata.generation.is_some()
-                && set
-                    .status
-                    .as_ref()
-                    .and_then(|status| status.observed_generation)
-                    == set.metadata.generation,
+            template_hash: spec.and_then(|spec| template_hash(spec.template.metadata.as_ref()?)),
+            settled: seen.is_some() && seen == set.metadata.generation,
             storage_size: claim
                 .and_then(|requests| requests.get("storage"))
                 .map(|quantity| quantity.0.clone()),
@@ -255,14 +247,10 @@ impl PodView {
     /// The view of a pod.
     pub fn new(pod: &Pod) -> Self {
         let status = pod.status.clone().unwrap_or_default();
-        let state = if condition(&status, "Ready").is_some_and(|(status, _)| status == "True") {
+        let runs = container(&status).and_then(|it| it.state.as_ref()?.running.as_ref());
+        let state = if is_ready(pod) {
             PodState::Ready
-        } else if container(&status).is_some_and(|container| {
-            container
-                .state
-                .as_ref()
-                .is_some_and(|state| state.running.is_some())
-        }) {
+        } else if runs.is_some() {
             PodState::Running
         } else {
             PodState::NotRunning
@@ -270,21 +258,11 @@ impl PodView {
         Self {
             name: pod.metadata.name.clone().unwrap_or_default(),
             uid: pod.metadata.uid.clone().unwrap_or_default(),
-            address: status
-                .pod_ip
-                .as_ref()
-                .and_then(|address| address.parse().ok()),
-            template_hash: pod
-                .metadata
-                .annotations
-                .as_ref()
-                .and_then(|annotations| annotations.get(labels::TEMPLATE_HASH))
-                .cloned(),
+            address: status.pod_ip.as_ref().and_then(|it| it.parse().ok()),
+            template_hash: template_hash(&pod.metadata),
             state,
             deleting: pod.metadata.deletion_timestamp.is_some(),
-            problem: (state == PodState::NotRunning)
-                .then(|| problem(&status))
-                .flatten(),
+            problem: problem(&status).filter(|_| state == PodState::NotRunning),
         }
     }
 }
@@ -293,22 +271,17 @@ fn container(status: &PodStatus) -> Option<&ContainerStatus> {
     status.container_statuses.as_ref()?.first()
 }
 
-/// Status and message of a pod's condition.
-fn condition(status: &PodStatus, kind: &str) -> Option<(String, String)> {
-    let conditions = status.conditions.as_ref()?.iter();
-    conditions
-        .filter(|condition| condition.type_ == kind)
-        .map(|condition| {
-            let message = condition.message.clone().unwrap_or_default();
-            (condition.status.clone(), message)
-        })
-        .next()
+fn template_hash(pod: &ObjectMeta) -> Option<String> {
+    labels::annotation(pod, labels::TEMPLATE_HASH).map(str::to_owned)
 }
 
 fn problem(status: &PodStatus) -> Option<Problem> {
-    if let Some((scheduled, message)) = condition(status, "PodScheduled")
-        && scheduled == "False"
+    let mut conditions = status.conditions.iter().flatten();
+    let scheduled = conditions.find(|condition| condition.type_ == "PodScheduled");
+    if let Some(scheduled) = scheduled
+        && scheduled.status == "False"
     {
+        let message = scheduled.message.clone().unwrap_or_default();
         // The scheduler says both in one condition; what is missing is in its words.
         let words = message.to_ascii_lowercase();
         let storage = ["persistentvolume", "volume binding", "storageclass"];

@@ -29,11 +29,10 @@ pub struct Foreign {
 impl Foreign {
     /// The object that is there instead of `wanted`.
     pub fn instead_of(kind: &str, wanted: &ObjectMeta) -> Self {
-        let labels = wanted.labels.as_ref();
         Self {
             kind: kind.to_owned(),
             name: wanted.name.clone().unwrap_or_default(),
-            group: labels.and_then(|labels| labels.get(labels::GROUP).cloned()),
+            group: labels::get(wanted, labels::GROUP).map(str::to_owned),
         }
     }
 
@@ -87,12 +86,8 @@ pub fn is_ours(wanted: &ObjectMeta, present: &ObjectMeta) -> bool {
         return true;
     }
     let free = theirs.is_none_or(|theirs| ours.is_some_and(|ours| is_earlier(ours, theirs)));
-    let (ours, theirs) = (wanted.labels.as_ref(), present.labels.as_ref());
-    let labelled = ours.is_some_and(|ours| {
-        let mut ours = ours.iter();
-        ours.all(|(key, value)| theirs.and_then(|theirs| theirs.get(key)) == Some(value))
-    });
-    free && labelled
+    let ours = wanted.labels.as_ref();
+    free && ours.is_some_and(|ours| labels::fit(labels::of(present), ours))
 }
 
 /// The owners to apply to `present`, which [`is_ours`]. An object has one controller: an earlier group of the name that still
@@ -114,8 +109,7 @@ pub fn owners(wanted: &ObjectMeta, present: &ObjectMeta) -> Option<Vec<OwnerRefe
 
 /// Whether a volume claim was made for a key server of the group: its StatefulSet gives claims the labels of the pods.
 pub fn is_claim_of(group: &str, claim: &ObjectMeta) -> bool {
-    let theirs = claim.labels.as_ref();
-    theirs.is_some_and(|theirs| labels::fit(theirs, &labels::key_servers(group)))
+    labels::fit(labels::of(claim), &labels::key_servers(group))
 }
 
 fn controller(meta: &ObjectMeta) -> Option<&OwnerReference> {

@@ -15,12 +15,10 @@ const FEWEST_DIGITS: usize = 32;
 /// Why the Secret cannot be used. No message shows a key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PreSharedKeyError {
-    /// It has no entries.
     #[error(
         "Secret `{0}` has no entries; put the key of the namespace's pods under `key`, in hexadecimal"
     )]
     Empty(String),
-    /// An entry is no key.
     #[error(
         "Secret `{secret}`: `{entry}` is no key; write at least 32 hexadecimal digits, for example from `openssl rand -hex 32`"
     )]

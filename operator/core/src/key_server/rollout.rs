@@ -57,28 +57,21 @@ pub enum Waiting {
     /// The StatefulSet's controller has not seen the StatefulSet as it is now.
     #[error("the StatefulSet's controller to take notice")]
     StatefulSet,
-    /// A pod does not exist.
     #[error("key server {0} to be created")]
     Pod(usize),
-    /// A pod is going.
     #[error("key server {0} to end")]
     Ending(usize),
-    /// A pod is not ready.
     #[error("key server {0} to become ready")]
     Ready(usize),
-    /// There is no primary.
     #[error("the key servers to have a primary")]
     Primary,
-    /// Without this one the others would have no majority.
     #[error("more key servers to be reachable: without {0} the others would have no majority")]
     Majority(usize),
-    /// A key server is behind.
     #[error("key server {0} to catch up")]
     CatchUp(usize),
     /// A key server that exists is not taken in.
     #[error("key server {0} to be taken into the cooperation")]
     Admission(usize),
-    /// Nobody could take over from the primary.
     #[error("a key server that can take over from {0}")]
     Successor(usize),
 }
@@ -101,10 +94,8 @@ pub fn plan(group: &str, goal: &Goal, observed: &Observed) -> Plan {
         replicas: goal.replicas,
         step,
     };
-    if set.replicas < goal.replicas {
-        return steady(Step::Wait(Waiting::StatefulSet));
-    }
-    if !set.settled || set.template_hash.as_deref() != Some(goal.template_hash.as_str()) {
+    let is_current = set.template_hash.as_ref() == Some(&goal.template_hash);
+    if set.replicas < goal.replicas || !set.settled || !is_current {
         return steady(Step::Wait(Waiting::StatefulSet));
     }
     steady(replace(goal, observed, cooperation.as_ref(), formed))
@@ -132,11 +123,7 @@ fn scale_down(
             step: Step::Wait(Waiting::StatefulSet),
         };
     };
-    let Some(leaving) = cooperation
-        .members
-        .iter()
-        .find(|member| member.ordinal == Some(last))
-    else {
+    let Some(leaving) = cooperation.member(last) else {
         return Plan {
             replicas: last,
             step: if last > goal.replicas {
@@ -147,11 +134,7 @@ fn scale_down(
         };
     };
     if cooperation.primary == Some(last) {
-        return stay(if successor(cooperation, last) {
-            Step::HandOver(last)
-        } else {
-            Step::Wait(Waiting::Successor(last))
-        });
+        return stay(hand_over(cooperation, last));
     }
     let remaining = cooperation.voters().count() - usize::from(leaving.voter);
     if cooperation.reachable_voters(Some(last)) <= remaining / 2 {
@@ -167,20 +150,14 @@ fn replace(
     cooperation: Option<&Cooperation>,
     formed: bool,
 ) -> Step {
-    let pods: BTreeMap<usize, Option<&PodView>> = (0..goal.replicas)
-        .map(|ordinal| (ordinal, observed.pods.get(&ordinal)))
-        .collect();
-    for (ordinal, pod) in &pods {
-        match pod {
-            None => return Step::Wait(Waiting::Pod(*ordinal)),
-            Some(pod) if pod.deleting => return Step::Wait(Waiting::Ending(*ordinal)),
-            Some(_) => {}
-        }
+    let mut pods: BTreeMap<usize, &PodView> = BTreeMap::new();
+    for ordinal in 0..goal.replicas {
+        match observed.pods.get(&ordinal) {
+            None => return Step::Wait(Waiting::Pod(ordinal)),
+            Some(pod) if pod.deleting => return Step::Wait(Waiting::Ending(ordinal)),
+            Some(pod) => pods.insert(ordinal, pod),
+        };
     }
-    let pods: BTreeMap<usize, &PodView> = pods
-        .into_iter()
-        .filter_map(|(ordinal, pod)| Some((ordinal, pod?)))
-        .collect();
     let is_old = |pod: &PodView| pod.template_hash.as_deref() != Some(goal.template_hash.as_str());
     let step = |ordinal: usize, pod: &PodView| Step::Replace {
         ordinal,
@@ -240,20 +217,12 @@ fn replace(
     let behind = |member: &&Cooperating| {
         member.voter && member.ordinal != Some(next) && member.lag > CAUGHT_UP
     };
-    if let Some(ordinal) = cooperation
-        .members
-        .iter()
-        .find(behind)
-        .and_then(|member| member.ordinal)
-    {
+    let behind = cooperation.members.iter().find(behind);
+    if let Some(ordinal) = behind.and_then(|member| member.ordinal) {
         return Step::Wait(Waiting::CatchUp(ordinal));
     }
     if cooperation.primary == Some(next) && !alone {
-        return if successor(cooperation, next) {
-            Step::HandOver(next)
-        } else {
-            Step::Wait(Waiting::Successor(next))
-        };
+        return hand_over(cooperation, next);
     }
     pods.get(&next).map_or(Step::Rest, |pod| step(next, pod))
 }
@@ -280,16 +249,21 @@ fn next_to_go(
 
 /// A key server that should belong to the cooperation and does not.
 fn absent(goal: &Goal, cooperation: &Cooperation) -> Option<usize> {
-    (0..goal.replicas).find(|ordinal| !cooperation.contains(*ordinal))
+    (0..goal.replicas).find(|ordinal| cooperation.member(*ordinal).is_none())
 }
 
-/// Whether somebody can take over from the primary. One that alone votes, as one of two does, hands its vote on as well.
-fn successor(cooperation: &Cooperation, primary: usize) -> bool {
+/// The primary hands over once somebody can take over. One that alone votes, as one of two does, hands its vote on as well.
+fn hand_over(cooperation: &Cooperation, primary: usize) -> Step {
     let alone = cooperation.voters().count() == 1;
-    cooperation.members.iter().any(|member| {
+    let has_successor = cooperation.members.iter().any(|member| {
         member.ordinal != Some(primary)
             && (member.voter || alone)
             && member.reachable
             && member.lag <= CAUGHT_UP
-    })
+    });
+    if has_successor {
+        Step::HandOver(primary)
+    } else {
+        Step::Wait(Waiting::Successor(primary))
+    }
 }

@@ -81,19 +81,13 @@ fn request_limit(wanted: &Registration, members: usize) -> Option<String> {
 /// Fields that are stored for policies that are carried over, and that nothing acts on.
 fn lifetimes(wanted: &Registration) -> Option<String> {
     let default = Registration::default();
-    let set: Vec<&str> = [
-        (
-            "keyServerLifetimeSeconds",
-            wanted.key_server_lifetime_seconds != default.key_server_lifetime_seconds,
-        ),
-        (
-            "memberLifetimeSeconds",
-            wanted.member_lifetime_seconds != default.member_lifetime_seconds,
-        ),
-    ]
-    .into_iter()
-    .filter_map(|(field, set)| set.then_some(field))
-    .collect();
+    let mut set = Vec::new();
+    if wanted.key_server_lifetime_seconds != default.key_server_lifetime_seconds {
+        set.push("keyServerLifetimeSeconds");
+    }
+    if wanted.member_lifetime_seconds != default.member_lifetime_seconds {
+        set.push("memberLifetimeSeconds");
+    }
     (!set.is_empty()).then(|| {
         format!(
             "of `registration` nothing acts on {}: the association of a registration ends by itself seconds after it",

@@ -14,6 +14,7 @@ use crds::v1alpha1::{
 };
 
 use crate::flow::{self, ValueError};
+use crate::lists::distinct;
 use crate::names;
 use crate::policy::registration;
 
@@ -105,12 +106,7 @@ pub(super) fn member_config(
     members: &[&GroupMemberSpec],
     groups: Vec<GroupConfig>,
 ) -> MemberConfig {
-    let mut interfaces: Vec<String> = members
-        .iter()
-        .flat_map(|member| member.interfaces.iter().cloned())
-        .collect();
-    interfaces.sort_unstable();
-    interfaces.dedup();
+    let interfaces = members.iter().flat_map(|member| &member.interfaces);
     let sidecars = members.iter().map(|member| &member.sidecar);
     let mtu = sidecars.clone().map(|sidecar| sidecar.mtu_bytes).max();
     let queues = sidecars.map(|sidecar| sidecar.packet_queues).max();
@@ -119,7 +115,7 @@ pub(super) fn member_config(
     let queues = queues.and_then(|queues| u8::try_from(queues).ok());
     MemberConfig {
         name: name.to_owned(),
-        interfaces,
+        interfaces: distinct(interfaces.cloned()),
         // The GroupMembers of a member agree in it.
         local_interface: members
             .iter()

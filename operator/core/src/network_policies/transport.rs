@@ -15,7 +15,7 @@ const PREFIX: &str = "getvpn-";
 /// The label of everything that belongs to getvpn.
 const PRODUCT: (&str, &str) = ("app.kubernetes.io/name", "getvpn");
 /// UDP port of encrypted packets (RFC 3948), and of rekeys.
-const ESP_PORT: i32 = 4500;
+const ESP_PORT: u16 = 4500;
 
 /// The policy that belongs beside `policy`: for the same pods, as far as they are members, and the same directions, it allows
 /// encrypted packets, registration and enrolment. So it closes no pod that was open. None beside a policy of getvpn's own.
@@ -23,11 +23,7 @@ pub fn for_the_network(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let name = policy.metadata.name.as_deref()?;
     let spec = policy.spec.as_ref()?;
     let (name_label, product) = PRODUCT;
-    let labels = policy.metadata.labels.as_ref();
-    if labels
-        .and_then(|it| it.get(name_label))
-        .is_some_and(|it| it == product)
-    {
+    if labels::get(&policy.metadata, name_label) == Some(product) {
         return None;
     }
     let (ingress, egress) = directions(spec);
@@ -40,7 +36,7 @@ pub fn for_the_network(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
         metadata: ObjectMeta {
             name: Some(format!("{PREFIX}{name}")),
             namespace: policy.metadata.namespace.clone(),
-            labels: Some([(name_label.to_owned(), product.to_owned())].into()),
+            labels: Some(labels::from_pairs(&[PRODUCT])),
             ..ObjectMeta::default()
         },
         spec: Some(NetworkPolicySpec {
@@ -50,7 +46,7 @@ pub fn for_the_network(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
                 vec![NetworkPolicyIngressRule {
                     // Packets also come from gateways, which have no labels.
                     from: None,
-                    ports: Some(vec![port("UDP", Some(ESP_PORT))]),
+                    ports: Some(vec![port("UDP", ESP_PORT)]),
                 }]
             }),
             egress: egress.then(egress_rules),
@@ -67,31 +63,33 @@ fn egress_rules() -> Vec<NetworkPolicyEgressRule> {
     let operator = [PRODUCT, ("app.kubernetes.io/component", "operator")];
     let anywhere = Some(LabelSelector::default());
     vec![
-        to(None, port("UDP", Some(ESP_PORT))),
+        to(None, port("UDP", ESP_PORT)),
         to(Some(key_servers), port("UDP", None)),
         to(Some(peer(&operator, anywhere)), port("TCP", None)),
     ]
 }
 
-fn port(protocol: &str, number: Option<i32>) -> NetworkPolicyPort {
+/// One port of a protocol, or with `None` all of them.
+pub(crate) fn port(protocol: &str, number: impl Into<Option<u16>>) -> NetworkPolicyPort {
     NetworkPolicyPort {
         protocol: Some(protocol.to_owned()),
-        port: number.map(IntOrString::Int),
+        port: number.into().map(|number| IntOrString::Int(number.into())),
         end_port: None,
     }
 }
 
-fn peer(labels: &[(&str, &str)], namespaces: Option<LabelSelector>) -> NetworkPolicyPeer {
-    let labels = labels.iter();
-    let labels: Labels = labels
-        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-        .collect();
+fn peer(pods: &[(&str, &str)], namespaces: Option<LabelSelector>) -> NetworkPolicyPeer {
     NetworkPolicyPeer {
         namespace_selector: namespaces,
-        pod_selector: Some(LabelSelector {
-            match_labels: Some(labels),
-            match_expressions: None,
-        }),
+        pod_selector: Some(matching(labels::from_pairs(pods))),
         ip_block: None,
+    }
+}
+
+/// Selects what has all these labels.
+pub(crate) fn matching(labels: Labels) -> LabelSelector {
+    LabelSelector {
+        match_labels: Some(labels),
+        match_expressions: None,
     }
 }

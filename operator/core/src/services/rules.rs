@@ -7,6 +7,7 @@ use crds::v1alpha1::{Action, GroupMember, SecurityAssociation};
 use ipnet::IpNet;
 
 use crate::flow::prefix;
+use crate::lists::distinct;
 use crate::member::Surroundings;
 
 /// Every address of both IP versions.
@@ -18,15 +19,11 @@ pub const ALL_NETWORKS: [IpNet; 2] = [
 /// The networks that rules name, whatever is done there: once a packet has the address of an endpoint, the whole list
 /// decides about it.
 pub fn ruled_networks(associations: &[impl Borrow<SecurityAssociation>]) -> Vec<IpNet> {
-    let mut networks: Vec<IpNet> = associations
+    let networks = associations
         .iter()
         .flat_map(|association| &association.borrow().spec.rules)
-        .flat_map(|rule| [&rule.source, &rule.destination])
-        .filter_map(|network| prefix(network).ok())
-        .collect();
-    networks.sort_unstable();
-    networks.dedup();
-    networks
+        .flat_map(|rule| [&rule.source, &rule.destination]);
+    distinct(networks.filter_map(|network| prefix(network).ok()))
 }
 
 /// Whether rules about `networks` concern a Service with these addresses and endpoints. One without endpoints may get

@@ -59,6 +59,7 @@ fn document(inputs: &Inputs) -> KeyServerConfig {
     let tls = |file: &str| PathBuf::from(format!("{TLS_DIRECTORY}/{file}"));
     let (certificate_file, key_file, trust) = (tls("tls.crt"), tls("tls.key"), tls("ca.crt"));
     let everywhere = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+    let set = names::key_servers(&inputs.group);
     KeyServerConfig {
         name: None,
         data_directory: STATE_DIRECTORY.into(),
@@ -71,10 +72,7 @@ fn document(inputs: &Inputs) -> KeyServerConfig {
         },
         identity: IdentityPattern {
             kind: IdentityKind::Fqdn,
-            value: crds::pod::key_server_identity(
-                &names::key_servers(&inputs.group),
-                &inputs.namespace,
-            ),
+            value: crds::pod::key_server_identity(&set, &inputs.namespace),
         },
         authentication: Authentication {
             pre_shared_keys_file: inputs

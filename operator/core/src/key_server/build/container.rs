@@ -18,22 +18,14 @@ const NAME_VARIABLE: &str = "GETVPN_NAME";
 const ADDRESSES_VARIABLE: &str = "GETVPN_ADDRESSES";
 
 pub(super) fn build(inputs: &Inputs) -> Container {
+    let file = format!("{CONFIG_DIRECTORY}/{FILE}");
+    let level = inputs.key_servers.log_level.word();
+    let arguments = ["--config", &file, "--log", level, "--log-format", "json"];
     Container {
         name: NAME.to_owned(),
         image: Some(inputs.image.clone()),
         image_pull_policy: Some(inputs.image_pull_policy.clone()),
-        args: Some(
-            [
-                "--config",
-                &format!("{CONFIG_DIRECTORY}/{FILE}"),
-                "--log",
-                inputs.key_servers.log_level.word(),
-                "--log-format",
-                "json",
-            ]
-            .map(str::to_owned)
-            .to_vec(),
-        ),
+        args: Some(arguments.map(str::to_owned).into()),
         env: Some(environment(inputs)),
         ports: Some(vec![
             port("gikev2", "UDP", inputs.port),

@@ -4,6 +4,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta, 
 
 use crate::key_server::inputs::Inputs;
 use crate::labels;
+use crate::network_policies::transport::matching;
 
 /// Name, namespace, labels and owner of an object.
 pub fn meta(inputs: &Inputs, name: String) -> ObjectMeta {
@@ -37,8 +38,5 @@ pub fn owner(group: &str, uid: &str) -> OwnerReference {
 
 /// Chooses the key servers of the group.
 pub(super) fn selector(inputs: &Inputs) -> LabelSelector {
-    LabelSelector {
-        match_labels: Some(labels::key_servers(&inputs.group)),
-        match_expressions: None,
-    }
+    matching(labels::key_servers(&inputs.group))
 }

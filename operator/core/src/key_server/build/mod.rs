@@ -14,6 +14,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ConfigMap, Service, ServiceAccount};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use serde::Serialize;
 
 use super::inputs::Inputs;
 use crate::names;
@@ -61,4 +62,10 @@ pub fn objects(inputs: &Inputs) -> Objects {
         network_policy: network_policy::build(inputs),
         stateful_set: stateful_set::build(inputs),
     }
+}
+
+/// The word for a choice in a resource that has the words of Kubernetes.
+fn word(choice: impl Serialize) -> String {
+    let word = serde_json::json!(choice);
+    word.as_str().expect("a choice is a word").to_owned()
 }

@@ -1,10 +1,9 @@
 //! The two Services of the key servers.
 
-use crds::v1alpha1::ServiceType;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{ADMIN_PORT, COOPERATIVE_PORT, METRICS_PORT, meta};
+use super::{ADMIN_PORT, COOPERATIVE_PORT, METRICS_PORT, meta, word};
 use crate::key_server::inputs::Inputs;
 use crate::{labels, names};
 
@@ -31,11 +30,6 @@ pub(super) fn peers(inputs: &Inputs) -> Service {
 /// The Service with one address for all key servers. What a member says at one port of it stays with one of them.
 pub(super) fn register(inputs: &Inputs) -> Service {
     let service = &inputs.key_servers.service;
-    let service_type = match service.service_type {
-        ServiceType::ClusterIp => "ClusterIP",
-        ServiceType::NodePort => "NodePort",
-        ServiceType::LoadBalancer => "LoadBalancer",
-    };
     let mut metadata = meta::meta(inputs, names::register_service(&inputs.group));
     if !service.annotations.is_empty() {
         metadata.annotations = Some(service.annotations.clone());
@@ -43,7 +37,7 @@ pub(super) fn register(inputs: &Inputs) -> Service {
     Service {
         metadata,
         spec: Some(ServiceSpec {
-            type_: Some(service_type.to_owned()),
+            type_: Some(word(service.service_type)),
             session_affinity: Some("ClientIP".to_owned()),
             selector: Some(labels::key_servers(&inputs.group)),
             ports: Some(vec![

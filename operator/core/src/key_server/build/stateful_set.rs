@@ -2,10 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crds::v1alpha1::{
-    LogLevel, Resources, Retention, TaintEffect, TolerationOperator, TopologySpread,
-    WhenUnsatisfiable,
-};
+use crds::v1alpha1::{LogLevel, Resources, TopologySpread, WhenUnsatisfiable};
 use k8s_openapi::api::apps::v1::{
     StatefulSet, StatefulSetPersistentVolumeClaimRetentionPolicy, StatefulSetSpec,
     StatefulSetUpdateStrategy,
@@ -19,9 +16,10 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
-use super::{container, meta, volumes};
+use super::{container, meta, volumes, word};
 use crate::fingerprint;
 use crate::key_server::inputs::{Certificate, Inputs};
+use crate::labels::from_pairs;
 use crate::{labels, names};
 
 /// User and group of the key servers: nobody in particular, and not root.
@@ -49,13 +47,7 @@ pub(super) fn build(inputs: &Inputs) -> StatefulSet {
             volume_claim_templates: Some(vec![claim(inputs)]),
             persistent_volume_claim_retention_policy: Some(
                 StatefulSetPersistentVolumeClaimRetentionPolicy {
-                    when_deleted: Some(
-                        match inputs.key_servers.storage.retention {
-                            Retention::Retain => "Retain",
-                            Retention::Delete => "Delete",
-                        }
-                        .to_owned(),
-                    ),
+                    when_deleted: Some(word(inputs.key_servers.storage.retention)),
                     // A key server that was removed never comes back with its old state.
                     when_scaled: Some("Delete".to_owned()),
                 },
@@ -93,39 +85,35 @@ pub fn with_claims_of(mut stateful_set: StatefulSet, present: &StatefulSet) -> S
 /// It does not depend on how the template is written: a new version of the operator alone replaces no pod.
 pub fn template_hash(inputs: &Inputs) -> String {
     let key_servers = &inputs.key_servers;
-    let mut said = json!([
-        TEMPLATE_GENERATION,
-        inputs.image,
-        inputs.port,
-        inputs.nat_traversal_port,
+    let mut said = vec![
+        json!(TEMPLATE_GENERATION),
+        json!(inputs.image),
+        json!(inputs.port),
+        json!(inputs.nat_traversal_port),
         match &inputs.certificate {
             None => json!(null),
             Some(Certificate::Internal) => json!(""),
             // The second word tells them from pods that trust the user's authorities alone.
             Some(Certificate::Secret(name)) => json!([name, "trust"]),
         },
-        inputs.pre_shared_keys.is_some(),
-        key_servers.priority_class_name,
-        key_servers.resources,
-        key_servers.pod_metadata,
-        key_servers.placement,
-    ]);
+        json!(inputs.pre_shared_keys.is_some()),
+        json!(key_servers.priority_class_name),
+        json!(key_servers.resources),
+        json!(key_servers.pod_metadata),
+        json!(key_servers.placement),
+    ];
     // Without a collector the name is that of earlier versions, which knew of none.
-    if let (Some(collector), Some(said)) = (&inputs.traces, said.as_array_mut()) {
+    if let Some(collector) = &inputs.traces {
         said.push(json!(collector.endpoint));
         let authorities = collector.authorities.iter();
         said.extend(authorities.map(|name| json!({ "collectorAuthorities": name })));
     }
     // Pods that wait for an image are made again with what opens it.
-    if !inputs.image_pull_secrets.is_empty()
-        && let Some(said) = said.as_array_mut()
-    {
+    if !inputs.image_pull_secrets.is_empty() {
         said.push(json!(inputs.image_pull_secrets));
     }
     // Pods of earlier versions, whose name knew of no level, log at the default one.
-    if key_servers.log_level != LogLevel::default()
-        && let Some(said) = said.as_array_mut()
-    {
+    if key_servers.log_level != LogLevel::default() {
         said.push(json!({ "log": key_servers.log_level }));
     }
     fingerprint::of(&said)
@@ -193,22 +181,9 @@ fn tolerations(inputs: &Inputs) -> Option<Vec<Toleration>> {
     let tolerations = &inputs.key_servers.placement.tolerations;
     let convert = |toleration: &crds::v1alpha1::Toleration| Toleration {
         key: toleration.key.clone(),
-        operator: Some(
-            match toleration.operator {
-                TolerationOperator::Exists => "Exists",
-                TolerationOperator::Equal => "Equal",
-            }
-            .to_owned(),
-        ),
+        operator: Some(word(toleration.operator)),
         value: toleration.value.clone(),
-        effect: toleration.effect.map(|effect| {
-            match effect {
-                TaintEffect::NoSchedule => "NoSchedule",
-                TaintEffect::PreferNoSchedule => "PreferNoSchedule",
-                TaintEffect::NoExecute => "NoExecute",
-            }
-            .to_owned()
-        }),
+        effect: toleration.effect.map(word),
         toleration_seconds: None,
     };
     (!tolerations.is_empty()).then(|| tolerations.iter().map(convert).collect())
@@ -219,11 +194,7 @@ fn spread(inputs: &Inputs) -> Vec<TopologySpreadConstraint> {
     let convert = |spread: &TopologySpread| TopologySpreadConstraint {
         topology_key: spread.topology_key.clone(),
         max_skew: spread.max_skew,
-        when_unsatisfiable: match spread.when_unsatisfiable {
-            WhenUnsatisfiable::ScheduleAnyway => "ScheduleAnyway",
-            WhenUnsatisfiable::DoNotSchedule => "DoNotSchedule",
-        }
-        .to_owned(),
+        when_unsatisfiable: word(spread.when_unsatisfiable),
         label_selector: Some(meta::selector(inputs)),
         ..TopologySpreadConstraint::default()
     };
@@ -250,10 +221,7 @@ fn claim(inputs: &Inputs) -> PersistentVolumeClaim {
             access_modes: Some(vec!["ReadWriteOnce".to_owned()]),
             storage_class_name: storage.class_name.clone(),
             resources: Some(VolumeResourceRequirements {
-                requests: Some(BTreeMap::from([(
-                    "storage".to_owned(),
-                    Quantity(storage.size.clone()),
-                )])),
+                requests: quantities(&from_pairs(&[("storage", &storage.size)])),
                 limits: None,
             }),
             ..PersistentVolumeClaimSpec::default()
@@ -264,26 +232,20 @@ fn claim(inputs: &Inputs) -> PersistentVolumeClaim {
 
 /// What the group says; else a small request, so that the scheduler knows something is there.
 pub(super) fn resources(wanted: &Resources) -> ResourceRequirements {
-    let convert = |map: &BTreeMap<String, String>| {
-        let quantities = map.iter();
-        quantities
-            .map(|(name, value)| (name.clone(), Quantity(value.clone())))
-            .collect::<BTreeMap<_, _>>()
+    let small = from_pairs(&[("cpu", "50m"), ("memory", "64Mi")]);
+    let requests = if wanted.is_empty() {
+        &small
+    } else {
+        &wanted.requests
     };
-    if wanted.is_empty() {
-        let small = [("cpu", "50m"), ("memory", "64Mi")];
-        return ResourceRequirements {
-            requests: Some(
-                small
-                    .map(|(name, value)| (name.to_owned(), Quantity(value.to_owned())))
-                    .into(),
-            ),
-            ..ResourceRequirements::default()
-        };
-    }
     ResourceRequirements {
-        requests: (!wanted.requests.is_empty()).then(|| convert(&wanted.requests)),
-        limits: (!wanted.limits.is_empty()).then(|| convert(&wanted.limits)),
+        requests: quantities(requests),
+        limits: quantities(&wanted.limits),
         claims: None,
     }
+}
+
+fn quantities(stated: &BTreeMap<String, String>) -> Option<BTreeMap<String, Quantity>> {
+    let quantity = |(name, value): (&String, &String)| (name.clone(), Quantity(value.clone()));
+    (!stated.is_empty()).then(|| stated.iter().map(quantity).collect())
 }
