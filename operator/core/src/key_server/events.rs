@@ -1,97 +1,69 @@
 //! What happened to a group, from one status to the next: one Event for each change.
 
 use crds::v1alpha1::GetVpnGroupStatus;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-use super::status::{KEY_SERVERS_AVAILABLE, KEYS_CURRENT, POLICY_ACCEPTED, SIGNING_KEY_READY};
+use super::status::{
+    KEY_SERVERS_AVAILABLE, KEYS_CURRENT, POLICY_ACCEPTED, SIGNING_KEY_READY, was_formed,
+};
 use crate::conditions::{PAUSED, STALLED, find, holds, turned};
 use crate::events::{Notice, Reason};
 
 /// What is to be told.
 pub fn notices(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Vec<Notice> {
     let mut notices = Vec::new();
-    primary(before, after, &mut notices);
-    quorum(before, after, &mut notices);
-    policy(before, after, &mut notices);
+    notices.extend(primary(before, after));
+    notices.extend(quorum(before, after));
+    notices.extend(policy(before, after));
     rekey(before, after, &mut notices);
-    signing_key(before, after, &mut notices);
+    notices.extend(signing_key(before, after));
     faults(before, after, &mut notices);
-    let (was, is) = (
-        holds(&before.conditions, PAUSED),
-        holds(&after.conditions, PAUSED),
-    );
-    match (was, is) {
-        (false, true) => notices.push(Notice::new(
-            Reason::ReconciliationPaused,
-            "Pause",
-            "the annotation `getvpn.dev/reconcile: paused` was set".to_owned(),
-        )),
-        (true, false) => notices.push(Notice::new(
-            Reason::ReconciliationResumed,
-            "Resume",
-            "the annotation `getvpn.dev/reconcile: paused` was removed".to_owned(),
-        )),
-        _ => {}
-    }
+    notices.extend(pause(before, after));
     notices
 }
 
-fn primary(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus, notices: &mut Vec<Notice>) {
-    let name = |status: &GetVpnGroupStatus| {
-        let key_servers = status.key_servers.as_ref()?;
-        key_servers.primary.clone()
-    };
-    let known_before = before
-        .key_servers
-        .as_ref()
-        .is_some_and(|key_servers| key_servers.term.is_some());
-    match (name(before), name(after)) {
-        (Some(was), Some(is)) if was != is => notices.push(Notice::new(
+fn primary(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<Notice> {
+    let name = |status: &GetVpnGroupStatus| status.key_servers.as_ref()?.primary.clone();
+    let is = name(after)?;
+    let (reason, note) = match name(before) {
+        Some(was) if was != is => (
             Reason::PrimaryMoved,
-            "Elect",
             format!("{is} is primary instead of {was}"),
-        )),
-        (None, Some(is)) if !known_before => notices.push(Notice::new(
-            Reason::PrimaryElected,
-            "Elect",
-            format!("{is} is primary"),
-        )),
-        _ => {}
-    }
+        ),
+        None if !was_formed(before) => (Reason::PrimaryElected, format!("{is} is primary")),
+        _ => return None,
+    };
+    Some(Notice::new(reason, "Elect", note))
 }
 
-fn quorum(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus, notices: &mut Vec<Notice>) {
-    let lost = |status: &GetVpnGroupStatus| {
-        find(&status.conditions, KEY_SERVERS_AVAILABLE)
-            .is_some_and(|condition| condition.reason == "QuorumLost")
+fn quorum(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<Notice> {
+    let lost = |condition: &Condition| condition.reason == "QuorumLost";
+    let was = find(&before.conditions, KEY_SERVERS_AVAILABLE);
+    let is = find(&after.conditions, KEY_SERVERS_AVAILABLE)?;
+    let reason = match (was.is_some_and(lost), lost(is)) {
+        (false, true) => Reason::QuorumLost,
+        (true, false) if is.status == "True" => Reason::QuorumRestored,
+        _ => return None,
     };
-    let Some(now) = find(&after.conditions, KEY_SERVERS_AVAILABLE) else {
-        return;
-    };
-    match (lost(before), lost(after)) {
-        (false, true) => notices.push(Notice::new(
-            Reason::QuorumLost,
-            "Observe",
-            now.message.clone(),
-        )),
-        (true, false) if now.status == "True" => notices.push(Notice::new(
-            Reason::QuorumRestored,
-            "Observe",
-            now.message.clone(),
-        )),
-        _ => {}
-    }
+    Some(Notice::new(reason, "Observe", is.message.clone()))
 }
 
-fn policy(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus, notices: &mut Vec<Notice>) {
-    let (was, is) = (
-        find(&before.conditions, POLICY_ACCEPTED),
-        find(&after.conditions, POLICY_ACCEPTED),
-    );
-    let Some(is) = is else { return };
+fn policy(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<Notice> {
+    let was = find(&before.conditions, POLICY_ACCEPTED);
+    let is = find(&after.conditions, POLICY_ACCEPTED)?;
     let changed = was.is_none_or(|was| (&was.reason, &was.message) != (&is.reason, &is.message));
-    if is.status == "False" && changed {
-        notices.push(Notice::of(Reason::PolicyRejected, "Validate", is));
-    }
+    (is.status == "False" && changed).then(|| Notice::of(Reason::PolicyRejected, "Validate", is))
+}
+
+fn pause(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<Notice> {
+    let was = holds(&before.conditions, PAUSED);
+    let (reason, action, done) = match (was, holds(&after.conditions, PAUSED)) {
+        (false, true) => (Reason::ReconciliationPaused, "Pause", "set"),
+        (true, false) => (Reason::ReconciliationResumed, "Resume", "removed"),
+        _ => return None,
+    };
+    let note = format!("the annotation `getvpn.dev/reconcile: paused` was {done}");
+    Some(Notice::new(reason, action, note))
 }
 
 fn rekey(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus, notices: &mut Vec<Notice>) {
@@ -99,11 +71,8 @@ fn rekey(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus, notices: &mut Ve
         return;
     };
     if is.last_rekey_time.is_some() && was.last_rekey_time != is.last_rekey_time {
-        notices.push(Notice::new(
-            Reason::RekeySent,
-            "Rekey",
-            format!("keys of generation {} were sent to the members", is.epoch),
-        ));
+        let note = format!("keys of generation {} were sent to the members", is.epoch);
+        notices.push(Notice::new(Reason::RekeySent, "Rekey", note));
     }
     if let Some(acknowledged) = &is.last_rekey_acknowledged
         && (was.last_rekey_acknowledged.as_ref(), &was.last_rekey_time)
@@ -112,33 +81,22 @@ fn rekey(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus, notices: &mut Ve
             .split_once('/')
             .is_some_and(|(some, all)| some != all)
     {
-        notices.push(Notice::new(
-            Reason::RekeyIncomplete,
-            "Rekey",
-            format!("{acknowledged} members acknowledged the last rekey"),
-        ));
+        let note = format!("{acknowledged} members acknowledged the last rekey");
+        notices.push(Notice::new(Reason::RekeyIncomplete, "Rekey", note));
     }
     if let Some(request) = &after.last_handled_rekey_request
         && before.last_handled_rekey_request.as_ref() != Some(request)
     {
-        notices.push(Notice::new(
-            Reason::RekeyRequestHandled,
-            "Rekey",
-            format!("rekey as requested by `getvpn.dev/rekey-requested-at: {request}`"),
-        ));
+        let note = format!("rekey as requested by `getvpn.dev/rekey-requested-at: {request}`");
+        notices.push(Notice::new(Reason::RekeyRequestHandled, "Rekey", note));
     }
 }
 
-fn signing_key(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus, notices: &mut Vec<Notice>) {
-    if let (Some(was), Some(is)) = (&before.signing_key, &after.signing_key)
-        && was.fingerprint != is.fingerprint
-    {
-        notices.push(Notice::new(
-            Reason::SigningKeyRotated,
-            "Rekey",
-            format!("rekeys are signed by {} from now on", is.fingerprint),
-        ));
-    }
+fn signing_key(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<Notice> {
+    let (was, is) = (before.signing_key.as_ref()?, after.signing_key.as_ref()?);
+    let note = format!("rekeys are signed by {} from now on", is.fingerprint);
+    (was.fingerprint != is.fingerprint)
+        .then(|| Notice::new(Reason::SigningKeyRotated, "Rekey", note))
 }
 
 /// What somebody has to mend and nothing else tells.

@@ -1,7 +1,9 @@
 //! The status of a group: what holds, and figures about key servers, members, policy and keys.
 
+mod availability;
 mod facts;
 mod findings;
+mod keys;
 
 use crds::admin::status::{GroupStatus, ServerRole};
 use crds::v1alpha1::{
@@ -10,16 +12,19 @@ use crds::v1alpha1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
+use super::inputs::MOST_REPLICAS;
 use super::observed::{Observed, PodState};
 use crate::conditions::{conditions, time_from_millis, whole_seconds};
 use crate::policy::Summary;
 use crate::{fingerprint, labels};
 
+pub use availability::KEY_SERVERS_AVAILABLE;
 pub use facts::{Facts, Failure, Host, Members};
-pub use findings::{
-    KEY_SERVER_MISMATCH, KEY_SERVERS_AVAILABLE, KEYS_CURRENT, MEMBERS_AHEAD, PODS_LEFT_BEHIND,
-    POLICY_ACCEPTED, SIGNING_KEY_READY,
-};
+pub use findings::{MEMBERS_AHEAD, PODS_LEFT_BEHIND, POLICY_ACCEPTED};
+pub use keys::{KEY_SERVER_MISMATCH, KEYS_CURRENT, SIGNING_KEY_READY};
+
+/// Reason of several conditions while a group is on its way.
+const PROVISIONING: &str = "Provisioning";
 
 /// How far the planned time of the next rekey may wander, with the clocks that tell it, before the status changes.
 const NEXT_REKEY_TOLERANCE_SECONDS: i64 = 15;
@@ -63,6 +68,12 @@ pub fn status(facts: &Facts<'_>) -> GetVpnGroupStatus {
     }
 }
 
+/// Whether the key servers had a primary once, as far as a status tells.
+pub fn was_formed(status: &GetVpnGroupStatus) -> bool {
+    let key_servers = status.key_servers.as_ref();
+    key_servers.is_some_and(|key_servers| key_servers.term.is_some())
+}
+
 /// The state that the key servers share, and how often one got lost. Another one counts once the group is served from it, and
 /// while nobody has the one of before: a single key server may have lost its volume, or have that of others.
 fn formation(facts: &Facts<'_>, previous: Option<&KeyServersStatus>) -> (Option<String>, i32) {
@@ -97,16 +108,10 @@ fn key_servers(facts: &Facts<'_>, previous: Option<&KeyServersStatus>) -> Option
         let primary = cooperation.as_ref().and_then(|it| it.primary);
         primary.is_none_or(|primary| primary == ordinal)
     };
-    let belonging = observed
-        .pods
-        .iter()
-        .filter(|(ordinal, _)| **ordinal < crate::key_server::inputs::MOST_REPLICAS);
+    let belonging = observed.pods.range(..MOST_REPLICAS);
     let peers: Vec<KeyServerPeer> = belonging
         .map(|(ordinal, pod)| {
-            let member = cooperation.as_ref().and_then(|cooperation| {
-                let mut members = cooperation.members.iter();
-                members.find(|member| member.ordinal == Some(*ordinal))
-            });
+            let member = cooperation.as_ref().and_then(|it| it.member(*ordinal));
             let answer = observed.servers.get(ordinal);
             let role = match (answer.map(|answer| answer.role), member) {
                 (Some(ServerRole::Primary), _) if leads(*ordinal) => KeyServerRole::Primary,

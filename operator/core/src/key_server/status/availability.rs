@@ -1,0 +1,83 @@
+//! Whether a group has key servers that can change keys.
+
+use crds::v1alpha1::WithoutQuorum;
+
+use super::facts::{Facts, Host};
+use super::{PROVISIONING, was_formed};
+use crate::conditions::{Finding, Holds};
+use crate::key_server::observed::Problem;
+
+/// There are key servers and they can change keys.
+pub const KEY_SERVERS_AVAILABLE: &str = "KeyServersAvailable";
+
+fn say(holds: Holds, reason: &'static str, message: impl Into<String>) -> Finding {
+    Finding::new(KEY_SERVERS_AVAILABLE, holds, reason, message)
+}
+
+pub(super) fn key_servers_available(facts: &Facts<'_>) -> Finding {
+    let Some(host) = &facts.host else {
+        let message = "no key servers serve this group";
+        return say(Holds::False, "InvalidReference", message);
+    };
+    let Some(cooperation) = host.observed.cooperation(host.group) else {
+        return without_primary(facts, host);
+    };
+    let voters = cooperation.voters().count();
+    let reachable = cooperation.reachable_voters(None);
+    let figures = format!(
+        "{reachable} of {voters} voting key servers answer; {} is primary",
+        cooperation.primary_name
+    );
+    let cut_off = host.observed.cut_off(&cooperation);
+    if !cut_off.is_empty() {
+        let message = format!(
+            "{figures}; {} without a quorum: no key is made there, and {}",
+            cut_off.join(", "),
+            newcomers(facts)
+        );
+        return say(Holds::True, "KeyServersCutOff", message);
+    }
+    // One key server alone is what was asked for.
+    if voters > 1 && reachable.saturating_sub(1) <= voters / 2 && reachable < voters {
+        let message = format!("{figures}; the loss of another one stops rekeys");
+        return say(Holds::True, "QuorumAtRisk", message);
+    }
+    say(Holds::True, "QuorumHealthy", figures)
+}
+
+fn without_primary(facts: &Facts<'_>, host: &Host<'_>) -> Finding {
+    let mut pods = host.observed.pods.values();
+    let trouble = match pods.find_map(|pod| Some((&pod.name, pod.problem.as_ref()?))) {
+        Some((pod, Problem::WaitingForStorage(message))) => {
+            let message = format!("{pod}: {message}");
+            return say(Holds::False, "WaitingForStorage", message);
+        }
+        Some((pod, Problem::Unschedulable(message))) => {
+            return say(Holds::False, "Unschedulable", format!("{pod}: {message}"));
+        }
+        Some((pod, Problem::Container(message))) => format!("; {pod}: {message}"),
+        None => String::new(),
+    };
+    let formed = facts.previous.is_some_and(was_formed);
+    if formed && !host.asked {
+        let message = "the key servers could not be asked";
+        return say(Holds::Unknown, "NotAsked", message);
+    }
+    if formed || host.observed.any_formed() {
+        let message = format!(
+            "no key server is primary{trouble}; no key is made, members go on with those they hold, and {}",
+            newcomers(facts)
+        );
+        return say(Holds::False, "QuorumLost", message);
+    }
+    let message = format!("the key servers are starting{trouble}");
+    say(Holds::Unknown, PROVISIONING, message)
+}
+
+/// What happens to members that register where there is no quorum.
+fn newcomers(facts: &Facts<'_>) -> &'static str {
+    match facts.group.spec.registration.without_quorum {
+        WithoutQuorum::Register => "new ones get the same until those end",
+        WithoutQuorum::Refuse => "new ones cannot register",
+    }
+}
