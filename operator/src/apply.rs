@@ -7,20 +7,22 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{ListParams, Patch, PatchParams};
-use kube::{Api, Client, Resource};
+use kube::core::PartialObjectMeta;
+use kube::{Api, Client, ResourceExt};
 use operator_core::fingerprint;
 use operator_core::key_server::ownership::{self, Foreign};
 use operator_core::labels;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
+use crate::api::Namespaced;
 use crate::error::{Doing as _, Error};
 use crate::metrics::{KindLabel, Metrics};
+use crate::shared::lock;
+use crate::store::Objects;
 
 /// The version of an object that must not be there yet. No object has it: the storage has written before the first one. To
 /// `create` instead would make us a manager who updates, and then fields that we apply no more would stay.
@@ -70,21 +72,17 @@ impl Applier {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
         };
-        let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        taken.contains(&key)
+        lock(&self.taken).contains(&key)
     }
 
     /// Applies `object` unless it was applied in this form before and `present`, what the watch shows, has not changed
     /// since. Says whether it did.
     /// Errors: [`Error::Foreign`] when somebody else's object is there; what the API server refuses.
-    pub async fn ensure<K>(&self, object: &K, present: Option<&ObjectMeta>) -> Result<bool, Error>
-    where
-        K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
-            + Clone
-            + Debug
-            + Serialize
-            + DeserializeOwned,
-    {
+    pub async fn ensure<K: Namespaced + Serialize>(
+        &self,
+        object: &K,
+        present: Option<&ObjectMeta>,
+    ) -> Result<bool, Error> {
         let meta = object.meta();
         let key = Key {
             kind: K::kind(&()).into_owned(),
@@ -92,49 +90,43 @@ impl Applier {
             name: meta.name.clone().unwrap_or_default(),
         };
         let wanted = fingerprint::of(object);
-        if let Some(present) = present {
-            let applied = self.applied.lock().unwrap_or_else(PoisonError::into_inner);
-            let as_it_was = applied.get(&key).is_some_and(|applied| {
-                applied.fingerprint == wanted && applied.version == version(present)
-            });
-            if as_it_was {
-                return Ok(false);
-            }
+        let with_version_of = |meta: &ObjectMeta| Applied {
+            fingerprint: wanted.clone(),
+            version: version(meta),
+        };
+        if let Some(present) = present
+            && lock(&self.applied).get(&key) == Some(&with_version_of(present))
+        {
+            return Ok(false);
         }
         let result = self.write(object, &key, present).await;
-        {
-            let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-            match &result {
-                Err(Error::Foreign(_)) => taken.insert(key.clone()),
-                _ => taken.remove(&key),
-            };
-        }
-        let result = result?;
-        let applied = Applied {
-            fingerprint: wanted,
-            version: version(result.meta()),
+        match &result {
+            Err(Error::Foreign(_)) => lock(&self.taken).insert(key.clone()),
+            _ => lock(&self.taken).remove(&key),
         };
-        self.applied
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(key, applied);
+        let result = result?;
+        lock(&self.applied).insert(key, with_version_of(result.meta()));
         Ok(true)
     }
 
+    /// [`Self::ensure`], with what the watch of its kind shows of the object.
+    pub async fn ensure_watched<K: Namespaced + Serialize>(
+        &self,
+        object: &K,
+        watched: &Objects<PartialObjectMeta<K>>,
+    ) -> Result<(), Error> {
+        let present = watched.get(&object.namespace().unwrap_or_default(), &object.name_any());
+        let present = present.as_deref().map(|present| &present.metadata);
+        self.ensure(object, present).await.map(drop)
+    }
+
     /// Makes the object, or changes the one that is there. `present` is what was last seen of it, which may be old.
-    async fn write<K>(
+    async fn write<K: Namespaced + Serialize>(
         &self,
         object: &K,
         key: &Key,
         present: Option<&ObjectMeta>,
-    ) -> Result<K, Error>
-    where
-        K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
-            + Clone
-            + Debug
-            + Serialize
-            + DeserializeOwned,
-    {
+    ) -> Result<K, Error> {
         let api: Api<K> = Api::namespaced(self.client.clone(), &key.namespace);
         let what = || format!("apply {} {}/{}", key.kind, key.namespace, key.name);
         // What we own is ours: other managers' changes to our fields are undone.
@@ -233,22 +225,13 @@ pub fn aside(foreign: &mut Vec<Foreign>, result: Result<(), Error>) -> Result<()
 }
 
 /// The object as it is now. Secrets may be read by name and not listed, all others the other way round.
-async fn look<K>(api: &Api<K>, key: &Key) -> Result<Option<ObjectMeta>, kube::Error>
-where
-    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
-        + Clone
-        + Debug
-        + DeserializeOwned,
-{
+async fn look<K: Namespaced>(api: &Api<K>, key: &Key) -> kube::Result<Option<ObjectMeta>> {
     let found = if key.kind == "Secret" {
         api.get_metadata_opt(&key.name).await?
     } else {
         let parameters = ListParams::default().fields(&format!("metadata.name={}", key.name));
-        api.list_metadata(&parameters)
-            .await?
-            .items
-            .into_iter()
-            .next()
+        let listed = api.list_metadata(&parameters).await?;
+        listed.items.into_iter().next()
     };
     Ok(found.map(|found| found.metadata))
 }
@@ -259,21 +242,8 @@ fn version(meta: &ObjectMeta) -> Option<String> {
     if meta.generation.is_none() {
         return meta.resource_version.clone();
     }
-    let ObjectMeta {
-        uid,
-        generation,
-        labels,
-        annotations,
-        owner_references,
-        ..
-    } = meta;
-    Some(fingerprint::of(&(
-        uid,
-        generation,
-        labels,
-        annotations,
-        owner_references,
-    )))
+    let uncounted = (&meta.labels, &meta.annotations, &meta.owner_references);
+    Some(fingerprint::of(&(&meta.uid, meta.generation, uncounted)))
 }
 
 /// The kinds that are applied, as labels.

@@ -22,6 +22,8 @@ use runtime::{pem, text};
 use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
+use crate::api;
+
 pub use issue::{Authority, IssueError, Issued, Purpose, Subject, requested_name};
 pub use present::present;
 
@@ -172,13 +174,10 @@ impl Authorities {
             );
             return Ok(());
         }
-        let parameters = DeleteParams {
-            preconditions: Some(Preconditions {
-                uid: secret.uid(),
-                resource_version: secret.resource_version(),
-            }),
-            ..DeleteParams::default()
-        };
+        let parameters = DeleteParams::default().preconditions(Preconditions {
+            uid: secret.uid(),
+            resource_version: secret.resource_version(),
+        });
         match self.secrets.delete(&name, &parameters).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
@@ -276,10 +275,8 @@ fn make(namespace: &str, group: &str) -> Result<Secret, AuthorityError> {
     ] {
         let title = format!("{purpose} authority of {namespace}/{group}");
         let (certificate, key) = Authority::generate(&title, now)?;
-        data.insert(
-            certificate_entry.to_owned(),
-            ByteString(certificate.into_bytes()),
-        );
+        let certificate = ByteString(certificate.into_bytes());
+        data.insert(certificate_entry.to_owned(), certificate);
         data.insert(key_entry.to_owned(), ByteString(key.as_bytes().to_vec()));
     }
     Ok(secret)
@@ -291,14 +288,7 @@ fn read(name: &str, secret: &Secret) -> Result<GroupAuthorities, AuthorityError>
         cause,
     };
     let text = |entry: &str| {
-        secret
-            .data
-            .iter()
-            .flatten()
-            .find(|(key, _)| *key == entry)
-            .and_then(|(_, value)| String::from_utf8(value.0.clone()).ok())
-            .map(Zeroizing::new)
-            .ok_or_else(|| damaged(format!("it has no `{entry}`")))
+        api::text(secret, entry).ok_or_else(|| damaged(format!("it has no `{entry}`")))
     };
     let load = |certificate: &str, key: &str| {
         Authority::load(&text(certificate)?, &text(key)?)

@@ -1,8 +1,10 @@
 //! How long to wait after a failure: twice as long each time, and never all at the same moment.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
+
+use crate::shared::lock;
 
 /// After the first failure.
 const SHORTEST: Duration = Duration::from_secs(1);
@@ -18,17 +20,14 @@ pub(crate) struct BackOff {
 impl BackOff {
     /// Counts a failure; how long to wait.
     pub(crate) fn failed(&self, object: &u64) -> Duration {
-        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = lock(&self.failures);
         let count = failures.entry(*object).or_default();
         *count = count.saturating_add(1);
         pause(*count, u8::from_le_bytes(runtime::entropy::bytes()))
     }
 
     pub(crate) fn succeeded(&self, object: &u64) {
-        self.failures
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(object);
+        lock(&self.failures).remove(object);
     }
 }
 

@@ -14,12 +14,14 @@ use operator_core::injection::WEBHOOK_CONFIGURATION;
 use operator_core::{labels, names};
 use serde_json::json;
 
+use crate::api;
 use crate::apply::Applier;
 use crate::back_off::BackOff;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
 use crate::serving::Serving;
+use crate::store::Objects;
 
 /// How often everything is looked at, beside when something changes.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -30,11 +32,7 @@ const MANAGER: &str = "getvpn-operator/ca-bundle";
 
 /// Keeps both told, for ever.
 pub async fn keep(context: Context, serving: Serving, applier: Applier) {
-    let mut touched = context
-        .stores
-        .namespaces
-        .as_ref()
-        .map(|namespaces| namespaces.touched());
+    let mut touched = context.stores.namespaces.as_ref().map(Objects::touched);
     let mut authority = serving.authority.clone();
     let back_off = BackOff::default();
     loop {
@@ -130,13 +128,10 @@ async fn webhook(context: &Context, authority: &str) -> Result<(), Error> {
         "metadata": { "name": name },
         "webhooks": webhooks,
     });
-    api.patch(
-        name,
-        &PatchParams::apply(MANAGER).force(),
-        &Patch::Apply(&patch),
-    )
-    .await
-    .doing(|| format!("fill in the authority of MutatingWebhookConfiguration {name}"))?;
+    let parameters = PatchParams::apply(MANAGER).force();
+    api.patch(name, &parameters, &Patch::Apply(&patch))
+        .await
+        .doing(|| format!("fill in the authority of MutatingWebhookConfiguration {name}"))?;
     tracing::info!(name, "the API server knows the webhook's authority");
     Ok(())
 }
@@ -144,11 +139,7 @@ async fn webhook(context: &Context, authority: &str) -> Result<(), Error> {
 /// Address and port of the enrolment endpoint; none while there is no Service for it.
 async fn endpoint(context: &Context) -> Result<Option<String>, Error> {
     let own = &context.arguments.namespace;
-    let services: Api<Service> = Api::namespaced(context.client.clone(), own);
-    let service = services
-        .get_opt(names::ENROLMENT_SERVICE)
-        .await
-        .doing(|| format!("read Service {own}/{}", names::ENROLMENT_SERVICE))?;
+    let service = api::read(&context.client, "Service", own, names::ENROLMENT_SERVICE).await?;
     Ok(service.as_ref().and_then(address))
 }
 
@@ -169,18 +160,12 @@ async fn announce(
     namespace: String,
 ) -> Result<(), Error> {
     let own = &context.arguments.namespace;
-    let mut data = BTreeMap::new();
-    data.insert(pod::TRUST_FILE.to_owned(), authority.to_owned());
-    data.insert(pod::ENDPOINT_FILE.to_owned(), endpoint.to_owned());
-    data.insert(
-        pod::SERVER_NAME_FILE.to_owned(),
-        names::service_host(names::ENROLMENT_SERVICE, own),
-    );
-    let present = context
-        .stores
-        .owned
-        .config_maps
-        .get(&namespace, pod::ENROLMENT_CONFIG_MAP);
+    let server_name = names::service_host(names::ENROLMENT_SERVICE, own);
+    let data = BTreeMap::from([
+        (pod::TRUST_FILE.to_owned(), authority.to_owned()),
+        (pod::ENDPOINT_FILE.to_owned(), endpoint.to_owned()),
+        (pod::SERVER_NAME_FILE.to_owned(), server_name),
+    ]);
     let mut object = ConfigMap {
         data: Some(data),
         ..ConfigMap::default()
@@ -188,9 +173,8 @@ async fn announce(
     object.metadata.namespace = Some(namespace);
     object.metadata.name = Some(pod::ENROLMENT_CONFIG_MAP.to_owned());
     object.metadata.labels = Some(labels::of_operator());
-    let present = present.as_deref().map(|object| &object.metadata);
-    applier.ensure(&object, present).await?;
-    Ok(())
+    let watched = &context.stores.owned.config_maps;
+    applier.ensure_watched(&object, watched).await
 }
 
 /// Namespaces whose pods get sidecars, and that of the agents of nodes.
@@ -203,26 +187,18 @@ pub(crate) fn injected(context: &Context) -> Vec<String> {
 }
 
 fn with_label(context: &Context) -> Vec<String> {
-    match &context.stores.namespaces {
-        Some(namespaces) => namespaces
-            .all()
-            .iter()
-            .filter(|namespace| {
-                let labels = namespace.labels();
-                labels.get(labels::INJECTION).map(String::as_str) == Some(labels::ENABLED)
-                    && namespace.metadata.deletion_timestamp.is_none()
-            })
-            .map(|namespace| namespace.name_any())
-            .collect(),
+    let Some(namespaces) = &context.stores.namespaces else {
         // Labels cannot be read: all that are looked after, and there.
-        None => {
-            let watched = context.arguments.watch_namespaces.iter();
-            watched
-                .filter(|namespace| context.stores.knows(namespace))
-                .cloned()
-                .collect()
-        }
-    }
+        let mut watched = context.arguments.watch_namespaces.clone();
+        watched.retain(|namespace| context.stores.knows(namespace));
+        return watched;
+    };
+    let mut all = namespaces.all();
+    all.retain(|namespace| {
+        labels::get(&namespace.metadata, labels::INJECTION) == Some(labels::ENABLED)
+            && namespace.metadata.deletion_timestamp.is_none()
+    });
+    all.iter().map(|namespace| namespace.name_any()).collect()
 }
 
 #[cfg(test)]

@@ -19,17 +19,18 @@ use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition,
 };
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
-use kube::{Api, Resource, ResourceExt};
+use kube::{Api, ResourceExt};
 use operator_core::conditions::time_from_millis;
 use operator_core::group_member::certificate::{Facts, Refusal, Wanted, judge};
-use serde::de::DeserializeOwned;
 use serde_json::json;
 
+use crate::api::Namespaced;
 use crate::authority::{AuthorityError, MemberCertificate, requested_name};
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
 use crate::messages;
 use crate::metrics::EnrolmentLabel;
+use crate::shared::lock;
 
 /// How soon a request that could not be answered is looked at again.
 const RETRY: Duration = Duration::from_secs(3);
@@ -70,13 +71,17 @@ pub async fn answer_all(context: Context, certified: impl Fn(&str, &str)) {
     }
 }
 
+fn has(request: &CertificateSigningRequest, kind: &str) -> bool {
+    let conditions = request.status.iter().flat_map(|status| &status.conditions);
+    let mut conditions = conditions.flatten();
+    conditions.any(|condition| condition.type_ == kind)
+}
+
 /// Whether a request has no answer yet.
 fn is_open(request: &CertificateSigningRequest) -> bool {
-    let status = request.status.clone().unwrap_or_default();
-    let ended = |condition: &CertificateSigningRequestCondition| {
-        ["Denied", "Failed"].contains(&condition.type_.as_str())
-    };
-    status.certificate.is_none() && !status.conditions.iter().flatten().any(ended)
+    let status = request.status.as_ref();
+    let issued = status.is_some_and(|status| status.certificate.is_some());
+    !issued && !has(request, "Denied") && !has(request, "Failed")
 }
 
 async fn answer(
@@ -84,13 +89,18 @@ async fn answer(
     request: &Arc<CertificateSigningRequest>,
     certified: &impl Fn(&str, &str),
 ) -> Result<(), Error> {
+    let reply = |member| Reply {
+        context,
+        request,
+        member,
+    };
     let pem = String::from_utf8_lossy(&request.spec.request.0);
     let wanted = requested_name(&pem)
         .map_err(|error| Refusal::new("InvalidRequest", error.to_string()))
         .and_then(|name| Wanted::of(&name));
     let wanted = match wanted {
         Ok(wanted) => wanted,
-        Err(refusal) => return refuse(context, request, None, &refusal).await,
+        Err(refusal) => return reply(None).refuse(&refusal).await,
     };
     let scopes = &context.arguments.watch_namespaces;
     if !scopes.is_empty() && !scopes.contains(&wanted.namespace) {
@@ -114,36 +124,34 @@ async fn answer(
             pod_has_name: pod.is_some(),
         },
     );
+    let reply = reply(member.as_ref());
     let group = match verdict {
         Ok(group) => group,
-        Err(refusal) => return refuse(context, request, member.as_ref(), &refusal).await,
+        Err(refusal) => return reply.refuse(&refusal).await,
     };
     let identity = wanted.identity();
     let authorities = &context.authorities;
     match authorities.sign_member(group, &pem, &identity).await {
         Ok(issued) => {
             // From now on the name is not for pods.
-            let uid = member.as_ref().and_then(ResourceExt::uid);
-            uid.into_iter().for_each(|uid| context.gateways.put(uid));
+            lock(&context.gateways).extend(member.as_ref().and_then(ResourceExt::uid));
             certified(&wanted.namespace, &wanted.member);
-            issue(context, request, member.as_ref(), &identity, &issued).await
+            reply.issue(&identity, &issued).await
         }
         Err(AuthorityError::Issue(error)) => {
             let refusal = Refusal::new("InvalidRequest", error.to_string());
-            refuse(context, request, member.as_ref(), &refusal).await
+            reply.refuse(&refusal).await
         }
         Err(error) => Err(error.into()),
     }
 }
 
 /// An object as it is now: it may have been made a moment before the request.
-async fn now<K>(context: &Context, namespace: &str, name: &str) -> Result<Option<K>, Error>
-where
-    K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
-        + Clone
-        + std::fmt::Debug
-        + DeserializeOwned,
-{
+async fn now<K: Namespaced>(
+    context: &Context,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<K>, Error> {
     let api: Api<K> = Api::namespaced(context.client.clone(), namespace);
     let parameters = ListParams::default().fields(&format!("metadata.name={name}"));
     let list = api
@@ -188,116 +196,91 @@ async fn allowed(
     Ok(answer.status.is_some_and(|status| status.allowed))
 }
 
-async fn issue(
-    context: &Context,
-    request: &CertificateSigningRequest,
-    member: Option<&GroupMember>,
-    identity: &str,
-    issued: &MemberCertificate,
-) -> Result<(), Error> {
-    let message = format!(
-        "`{identity}` is certified until {}; renew it from {} on",
-        after(issued.valid_seconds),
-        after(issued.renew_after_seconds)
-    );
-    if !has(request, "Approved") {
-        conclude(context, request, "Approved", "MayBeMember", &message).await?;
+/// The answer to one request.
+struct Reply<'a> {
+    context: &'a Context,
+    request: &'a CertificateSigningRequest,
+    /// The GroupMember that it is for, if there is one.
+    member: Option<&'a GroupMember>,
+}
+
+impl Reply<'_> {
+    async fn issue(&self, identity: &str, issued: &MemberCertificate) -> Result<(), Error> {
+        let message = format!(
+            "`{identity}` is certified until {}; renew it from {} on",
+            after(issued.valid_seconds),
+            after(issued.renew_after_seconds)
+        );
+        if !has(self.request, "Approved") {
+            self.conclude("Approved", "MayBeMember", &message).await?;
+        }
+        let certificate = ByteString([issued.chain.as_bytes(), issued.trust.as_bytes()].concat());
+        let patch = Patch::Merge(json!({ "status": { "certificate": certificate } }));
+        let requests: Api<CertificateSigningRequest> = Api::all(self.context.client.clone());
+        let (name, parameters) = (self.request.name_any(), PatchParams::default());
+        let written = requests.patch_status(&name, &parameters, &patch).await;
+        written.doing(|| format!("answer certificate request {name}"))?;
+        self.tell(None, &message).await;
+        Ok(())
     }
-    let certificate = ByteString([issued.chain.as_bytes(), issued.trust.as_bytes()].concat());
-    let patch = json!({ "status": { "certificate": certificate } });
-    let requests: Api<CertificateSigningRequest> = Api::all(context.client.clone());
-    requests
-        .patch_status(
-            &request.name_any(),
-            &PatchParams::default(),
-            &Patch::Merge(&patch),
-        )
-        .await
-        .doing(|| format!("answer certificate request {}", request.name_any()))?;
-    tell(context, request, member, None, &message).await;
-    Ok(())
-}
 
-async fn refuse(
-    context: &Context,
-    request: &CertificateSigningRequest,
-    member: Option<&GroupMember>,
-    refusal: &Refusal,
-) -> Result<(), Error> {
-    // What somebody approved cannot be denied any more.
-    let verdict = if has(request, "Approved") {
-        "Failed"
-    } else {
-        "Denied"
-    };
-    conclude(context, request, verdict, refusal.reason, &refusal.message).await?;
-    let why = Some(refusal.reason);
-    tell(context, request, member, why, &refusal.message).await;
-    Ok(())
-}
+    async fn refuse(&self, refusal: &Refusal) -> Result<(), Error> {
+        // What somebody approved cannot be denied any more.
+        let approved = has(self.request, "Approved");
+        let verdict = if approved { "Failed" } else { "Denied" };
+        self.conclude(verdict, refusal.reason, &refusal.message)
+            .await?;
+        self.tell(Some(refusal.reason), &refusal.message).await;
+        Ok(())
+    }
 
-fn has(request: &CertificateSigningRequest, kind: &str) -> bool {
-    let conditions = request.status.iter().flat_map(|status| &status.conditions);
-    let mut conditions = conditions.flatten();
-    conditions.any(|condition| condition.type_ == kind)
-}
+    /// Adds a condition to a request; nobody may have changed it since it was looked at.
+    async fn conclude(&self, kind: &str, reason: &str, message: &str) -> Result<(), Error> {
+        let request = self.request;
+        let status = request.status.clone().unwrap_or_default();
+        let mut conditions = status.conditions.unwrap_or_default();
+        conditions.push(CertificateSigningRequestCondition {
+            type_: kind.to_owned(),
+            status: "True".to_owned(),
+            reason: Some(reason.to_owned()),
+            message: Some(message.to_owned()),
+            ..CertificateSigningRequestCondition::default()
+        });
+        let patch = Patch::Merge(json!({
+            "metadata": { "resourceVersion": request.resource_version() },
+            "status": { "conditions": conditions },
+        }));
+        let requests: Api<CertificateSigningRequest> = Api::all(self.context.client.clone());
+        let (name, parameters) = (request.name_any(), PatchParams::default());
+        let written = if kind == "Failed" {
+            requests.patch_status(&name, &parameters, &patch).await
+        } else {
+            requests.patch_approval(&name, &parameters, &patch).await
+        };
+        written.doing(|| format!("answer certificate request {name}"))?;
+        Ok(())
+    }
 
-/// Adds a condition to a request; nobody may have changed it since it was looked at.
-async fn conclude(
-    context: &Context,
-    request: &CertificateSigningRequest,
-    kind: &str,
-    reason: &str,
-    message: &str,
-) -> Result<(), Error> {
-    let status = request.status.clone().unwrap_or_default();
-    let mut conditions = status.conditions.unwrap_or_default();
-    conditions.push(CertificateSigningRequestCondition {
-        type_: kind.to_owned(),
-        status: "True".to_owned(),
-        reason: Some(reason.to_owned()),
-        message: Some(message.to_owned()),
-        ..CertificateSigningRequestCondition::default()
-    });
-    let patch = Patch::Merge(json!({
-        "metadata": { "resourceVersion": request.resource_version() },
-        "status": { "conditions": conditions },
-    }));
-    let requests: Api<CertificateSigningRequest> = Api::all(context.client.clone());
-    let (name, parameters) = (request.name_any(), PatchParams::default());
-    let written = if kind == "Failed" {
-        requests.patch_status(&name, &parameters, &patch).await
-    } else {
-        requests.patch_approval(&name, &parameters, &patch).await
-    };
-    written.doing(|| format!("answer certificate request {name}"))?;
-    Ok(())
-}
-
-/// Tells what was decided; `refused` is why it was refused.
-async fn tell(
-    context: &Context,
-    request: &CertificateSigningRequest,
-    member: Option<&GroupMember>,
-    refused: Option<&'static str>,
-    message: &str,
-) {
-    let label = EnrolmentLabel {
-        request: "certificate",
-        outcome: refused.unwrap_or("Accepted"),
-    };
-    context.metrics.enrolments.get_or_create(&label).inc();
-    let user = request.spec.username.as_deref().unwrap_or_default();
-    let request = request.name_any();
-    let told = match refused {
-        Some(_) => &messages::CERTIFICATE_REFUSED,
-        None => &messages::CERTIFICATE_ISSUED,
-    };
-    let reason = label.outcome;
-    runtime::tell!(told, request, user, reason, note = message);
-    if let Some(member) = member {
-        let note = format!("`{user}`: {message}");
-        context.events.publish(member, told, "Certify", &note).await;
+    /// Tells what was decided; `refused` is why it was refused.
+    async fn tell(&self, refused: Option<&'static str>, message: &str) {
+        let (context, request) = (self.context, self.request);
+        let label = EnrolmentLabel {
+            request: "certificate",
+            outcome: refused.unwrap_or("Accepted"),
+        };
+        context.metrics.enrolments.get_or_create(&label).inc();
+        let user = request.spec.username.as_deref().unwrap_or_default();
+        let request = request.name_any();
+        let told = match refused {
+            Some(_) => &messages::CERTIFICATE_REFUSED,
+            None => &messages::CERTIFICATE_ISSUED,
+        };
+        let reason = label.outcome;
+        runtime::tell!(told, request, user, reason, note = message);
+        if let Some(member) = self.member {
+            let note = format!("`{user}`: {message}");
+            context.events.publish(member, told, "Certify", &note).await;
+        }
     }
 }
 

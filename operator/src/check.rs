@@ -63,19 +63,16 @@ pub async fn run(client: &Client, arguments: &Arguments) -> anyhow::Result<()> {
 
 /// Asks until the answer is good or patience ends.
 async fn again<F: Future<Output = anyhow::Result<()>>>(ask: impl Fn() -> F) -> anyhow::Result<()> {
-    let asking = async {
-        let mut last = String::from("nothing was heard");
-        let deadline = runtime::clock::now() + PATIENCE;
-        loop {
-            match tokio::time::timeout_at(deadline.into(), ask()).await {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(error)) => last = format!("{error:#}"),
-                Err(_) => bail!("{last}"),
-            }
-            tokio::time::sleep(RETRY).await;
+    let mut last = String::from("nothing was heard");
+    let deadline = runtime::clock::now() + PATIENCE;
+    loop {
+        match tokio::time::timeout_at(deadline.into(), ask()).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => last = format!("{error:#}"),
+            Err(_) => bail!("{last}"),
         }
-    };
-    asking.await
+        tokio::time::sleep(RETRY).await;
+    }
 }
 
 struct Installation<'a> {
@@ -106,12 +103,9 @@ impl Installation<'_> {
             .get(name)
             .await
             .with_context(|| format!("Secret {}/{name}; does the operator run?", self.namespace))?;
-        let data = secret.data.unwrap_or_default();
-        let certificate = data.get("ca.crt");
-        Ok(certificate
-            .with_context(|| format!("Secret {}/{name} has no `ca.crt`", self.namespace))?
-            .0
-            .clone())
+        let certificate = secret.data.unwrap_or_default().remove("ca.crt");
+        let missing = || format!("Secret {}/{name} has no `ca.crt`", self.namespace);
+        Ok(certificate.with_context(missing)?.0)
     }
 
     async fn webhook_is_trusted(&self) -> anyhow::Result<()> {

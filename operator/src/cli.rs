@@ -143,6 +143,18 @@ impl Arguments {
             authorities: authorities.filter(|name| !name.is_empty()),
         })
     }
+
+    /// What groups may ask for. `is_new` says whether the installation was made by a version that restricts groups.
+    pub fn admission(&self, is_new: bool) -> Admission {
+        Admission {
+            images: self.admitted_images.clone(),
+            is_restricted: match self.restrict_groups {
+                Restriction::Auto => is_new,
+                Restriction::Enabled => true,
+                Restriction::Disabled => false,
+            },
+        }
+    }
 }
 
 /// What to do instead of operating.
@@ -170,20 +182,6 @@ pub enum Restriction {
     Enabled,
     /// Never.
     Disabled,
-}
-
-impl Arguments {
-    /// What groups may ask for. `is_new` says whether the installation was made by a version that restricts groups.
-    pub fn admission(&self, is_new: bool) -> Admission {
-        Admission {
-            images: self.admitted_images.clone(),
-            is_restricted: match self.restrict_groups {
-                Restriction::Auto => is_new,
-                Restriction::Enabled => true,
-                Restriction::Disabled => false,
-            },
-        }
-    }
 }
 
 /// The image that belongs to this version.

@@ -1,5 +1,8 @@
 //! What every part of the operator shares.
 
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex};
+
 use kube::Client;
 use runtime::health::Health;
 use tokio::task::JoinSet;
@@ -8,7 +11,6 @@ use crate::authority::Authorities;
 use crate::cli::Arguments;
 use crate::cluster::Cluster;
 use crate::events::Events;
-use crate::gateways::Gateways;
 use crate::judged::Judgements;
 use crate::metrics::Metrics;
 use crate::reports::Reports;
@@ -28,8 +30,8 @@ pub struct Context {
     pub unmarked: Unmarked,
     /// What members said about themselves.
     pub reports: Reports,
-    /// GroupMembers that have certificates of gateways.
-    pub gateways: Gateways,
+    /// GroupMembers, by `metadata.uid`, for which this replica issued certificates of gateways, until their status says so.
+    pub gateways: Arc<Mutex<HashSet<String>>>,
     pub authorities: Authorities,
     /// Events on users' objects.
     pub events: Events,
@@ -54,7 +56,7 @@ impl Context {
             judgements: Judgements::default(),
             unmarked: Unmarked::default(),
             reports: Reports::default(),
-            gateways: Gateways::default(),
+            gateways: Arc::default(),
             authorities: Authorities::new(client.clone(), &arguments.namespace),
             events: Events::new(client.clone(), &arguments.pod_name),
             client,

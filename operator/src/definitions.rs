@@ -15,6 +15,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{ListParams, PostParams};
 use kube::{Api, Client};
+use operator_core::key_server::build::owner;
 use operator_core::rbac;
 
 /// How long after its definition a kind is known everywhere: the period of the API server, and moments until it serves the
@@ -33,22 +34,18 @@ pub async fn known(client: &Client, namespace: &str) {
     let mut answers = 0;
     loop {
         match definitions.get_opt(rbac::MEMBER_DEFINITION).await {
-            Ok(Some(definition)) => {
-                if let Some(established) = established(&definition) {
+            Ok(definition) => {
+                if let Some(established) = definition.as_ref().and_then(established) {
                     if left(established, runtime::clock::since_epoch()).is_zero() {
                         return;
                     }
-                    answers = if is_judged(client, namespace).await {
-                        answers + 1
-                    } else {
-                        0
-                    };
+                    let judged = is_judged(client, namespace).await;
+                    answers = if judged { answers + 1 } else { 0 };
                     if answers == ANSWERS {
                         return;
                     }
                 }
             }
-            Ok(None) => {}
             // Roles made by hand may lack the right. Then pods are refused for a moment, and made again.
             Err(kube::Error::Api(status)) if status.code == 403 => {
                 tracing::debug!("no permission to read the definition of GroupMembers");
@@ -70,12 +67,8 @@ async fn is_judged(client: &Client, namespace: &str) -> bool {
         metadata: ObjectMeta {
             name: Some(QUESTION.to_owned()),
             owner_references: Some(vec![OwnerReference {
-                api_version: "getvpn.dev/v1alpha1".to_owned(),
-                kind: "GetVpnGroup".to_owned(),
-                name: QUESTION.to_owned(),
-                uid: QUESTION.to_owned(),
-                block_owner_deletion: Some(true),
                 controller: None,
+                ..owner(QUESTION, QUESTION)
             }]),
             ..ObjectMeta::default()
         },
@@ -102,10 +95,7 @@ async fn is_alone(client: &Client) -> bool {
         return false;
     };
     let endpoints = slices.items.iter().flat_map(|slice| &slice.endpoints);
-    endpoints
-        .map(|endpoint| endpoint.addresses.len())
-        .sum::<usize>()
-        == 1
+    endpoints.flat_map(|endpoint| &endpoint.addresses).count() == 1
 }
 
 /// Since when the API server serves the kind, in time since 1970.

@@ -5,6 +5,7 @@ use kube::runtime::finalizer;
 use operator_core::key_server::ownership::{self, Foreign};
 
 use crate::authority::AuthorityError;
+use crate::fetch::CLAIM;
 
 /// Why a reconciliation failed.
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +76,18 @@ impl<T> Doing<T> for Result<T, kube::Error> {
     }
 }
 
+/// Says what key servers were asked when they did not do it.
+pub(crate) trait Asking<T> {
+    fn asking(self, what: &str) -> Result<T, Error>;
+}
+
+impl<T> Asking<T> for Result<T, ClientError> {
+    fn asking(self, what: &str) -> Result<T, Error> {
+        let what = what.to_owned();
+        self.map_err(|source| Error::KeyServer { what, source })
+    }
+}
+
 impl Error {
     /// What [`Self::reason`] can say.
     pub const REASONS: [&str; 10] = [
@@ -115,7 +128,7 @@ impl Error {
             } => match status.code {
                 403 if status.message.contains("exceeded quota") => Some("QuotaExceeded"),
                 // The size of a claim: the storage class does not allow it.
-                403 | 422 if what.contains("volume claim") => Some("StorageRejected"),
+                403 | 422 if what.contains(CLAIM) => Some("StorageRejected"),
                 // Something the group passes on, such as resources or labels of pods: its objects are refused until it changes.
                 422 => Some("InvalidValue"),
                 _ => None,

@@ -1,8 +1,10 @@
 //! Events on users' objects.
 
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
-use kube::{Client, Resource};
+use kube::{Client, ResourceExt};
 use runtime::message::{Message, Severity};
+
+use crate::api::Kind;
 
 /// Name of the controller in Events.
 const CONTROLLER: &str = "getvpn.dev/operator";
@@ -28,27 +30,23 @@ impl Events {
     }
 
     /// Tells users of `object`, and the log. `action` is what the operator was doing, in one word.
-    pub async fn emit<K: Resource<DynamicType = ()>>(
+    pub async fn emit(
         &self,
-        object: &K,
+        object: &impl Kind,
         message: &'static Message,
         action: &str,
         note: &str,
     ) {
-        let reference = object.object_ref(&());
-        let object_name = format!(
-            "{}/{}",
-            reference.namespace.as_deref().unwrap_or_default(),
-            reference.name.as_deref().unwrap_or_default()
-        );
+        let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+        let object_name = format!("{namespace}/{name}");
         runtime::tell!(message, object = object_name, note);
         self.publish(object, message, action, note).await;
     }
 
     /// Tells users of `object` what the log has already. What cannot be told is logged: nothing depends on it.
-    pub async fn publish<K: Resource<DynamicType = ()>>(
+    pub async fn publish(
         &self,
-        object: &K,
+        object: &impl Kind,
         message: &'static Message,
         action: &str,
         note: &str,
@@ -74,11 +72,7 @@ impl Events {
 }
 
 fn shorten(note: &str) -> String {
-    let mut end = note.len().min(LONGEST_NOTE);
-    while !note.is_char_boundary(end) {
-        end -= 1;
-    }
-    note.get(..end).unwrap_or_default().to_owned()
+    note[..note.floor_char_boundary(LONGEST_NOTE)].to_owned()
 }
 
 #[cfg(test)]

@@ -9,17 +9,19 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::ListParams;
-use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, ResourceExt};
 use operator_core::key_server::inputs::MOST_REPLICAS;
 use operator_core::key_server::observed::Observed;
 use operator_core::key_server::ownership::{self, Foreign};
 use operator_core::key_server::storage::ClaimView;
 use operator_core::{labels, names};
-use serde::de::DeserializeOwned;
 
+use crate::api::{self, Namespaced};
 use crate::error::{Doing as _, Error};
 use crate::stores::Stores;
+
+/// What errors call a PersistentVolumeClaim.
+pub(crate) const CLAIM: &str = "volume claim";
 
 /// All objects of the three kinds in one namespace. Those that are being deleted are left out: what they say does not
 /// hold any more.
@@ -45,13 +47,10 @@ impl Namespace {
 
     /// From the API server itself, for what must not be judged on an old view.
     pub async fn now(client: &Client, namespace: &str) -> Result<Self, Error> {
-        async fn alive<K>(client: &Client, namespace: &str) -> Result<Vec<Arc<K>>, Error>
-        where
-            K: kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>
-                + Clone
-                + std::fmt::Debug
-                + DeserializeOwned,
-        {
+        async fn alive<K: Namespaced>(
+            client: &Client,
+            namespace: &str,
+        ) -> Result<Vec<Arc<K>>, Error> {
             let api: Api<K> = Api::namespaced(client.clone(), namespace);
             let mut objects = api
                 .list(&ListParams::default())
@@ -84,7 +83,7 @@ pub fn observed(stores: &Stores, namespace: &str, group: &str) -> Observed {
     let set = stores.sets.get(namespace, &names::key_servers(group));
     let pods = stores.pods.within(namespace);
     let pods = pods.iter().map(Arc::as_ref);
-    let ours = pods.filter(|pod| is_key_server_of(pod, group));
+    let ours = pods.filter(|pod| labels::fit(pod.labels(), &labels::key_servers(group)));
     Observed::new(group, set.as_deref(), ours, BTreeMap::new())
 }
 
@@ -110,12 +109,8 @@ pub async fn observed_now(
         .list(&ListParams::default().labels_from(&selector))
         .await
         .doing(|| format!("list the pods of {namespace}/{name}"))?;
-    Ok(Observed::new(
-        group,
-        sets.items.first(),
-        &pods.items,
-        BTreeMap::new(),
-    ))
+    let set = sets.items.first();
+    Ok(Observed::new(group, set, &pods.items, BTreeMap::new()))
 }
 
 /// The claims of a group's key servers that exist.
@@ -124,14 +119,11 @@ pub async fn claims(
     namespace: &str,
     group: &str,
 ) -> Result<Vec<ClaimView>, Error> {
-    let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), namespace);
     let mut views = Vec::new();
     for ordinal in 0..MOST_REPLICAS {
         let name = names::volume_claim(group, ordinal);
-        let claim = api
-            .get_opt(&name)
-            .await
-            .doing(|| format!("read volume claim {namespace}/{name}"))?;
+        let claim: Option<PersistentVolumeClaim> =
+            api::read(client, CLAIM, namespace, &name).await?;
         let claim = claim.filter(|claim| ownership::is_claim_of(group, &claim.metadata));
         views.extend(claim.and_then(|claim| view(name, &claim)));
     }
@@ -146,15 +138,12 @@ pub async fn claims_are_free(
     group: &str,
     ordinals: Range<usize>,
 ) -> Result<(), Error> {
-    let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), namespace);
     let mut foreign = Vec::new();
     for ordinal in ordinals {
         let name = names::volume_claim(group, ordinal);
-        let claim = api
-            .get_metadata_opt(&name)
-            .await
-            .doing(|| format!("read volume claim {namespace}/{name}"))?;
-        if claim.is_some_and(|claim| !ownership::is_claim_of(group, &claim.metadata)) {
+        let claim =
+            api::read_metadata::<PersistentVolumeClaim>(client, CLAIM, namespace, &name).await?;
+        if claim.is_some_and(|claim| !ownership::is_claim_of(group, &claim)) {
             foreign.push(Foreign {
                 kind: "PersistentVolumeClaim".to_owned(),
                 name,
@@ -177,17 +166,14 @@ pub async fn kept_volumes(
     group: &str,
     made_before: Option<&Time>,
 ) -> Result<usize, Error> {
-    let api: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), namespace);
     for ordinal in (0..MOST_REPLICAS).rev() {
         let name = names::volume_claim(group, ordinal);
-        let claim = api
-            .get_metadata_opt(&name)
-            .await
-            .doing(|| format!("read volume claim {namespace}/{name}"))?;
+        let claim =
+            api::read_metadata::<PersistentVolumeClaim>(client, CLAIM, namespace, &name).await?;
         let counts = claim.is_some_and(|claim| {
-            let made = claim.metadata.creation_timestamp.as_ref();
-            claim.metadata.deletion_timestamp.is_none()
-                && ownership::is_claim_of(group, &claim.metadata)
+            let made = claim.creation_timestamp.as_ref();
+            claim.deletion_timestamp.is_none()
+                && ownership::is_claim_of(group, &claim)
                 && made_before.is_none_or(|time| made.is_some_and(|made| made < time))
         });
         if counts {
@@ -199,20 +185,13 @@ pub async fn kept_volumes(
 
 fn view(name: String, claim: &PersistentVolumeClaim) -> Option<ClaimView> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
-    let capacity = claim
-        .status
-        .as_ref()
-        .and_then(|status| status.capacity.as_ref())
-        .and_then(|capacity| capacity.get("storage"));
+    let status = claim.status.as_ref();
+    let capacity = status.and_then(|status| status.capacity.as_ref()?.get("storage"));
     Some(ClaimView {
         name,
         requested: requests.get("storage")?.0.clone(),
         capacity: capacity.map(|capacity| capacity.0.clone()),
     })
-}
-
-fn is_key_server_of(pod: &Pod, group: &str) -> bool {
-    labels::fit(pod.labels(), &labels::key_servers(group))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! What follows from the objects of a namespace: found out once after each change of them, however many ask.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::GetVpnGroup;
@@ -12,6 +12,7 @@ use operator_core::selection::is_gateway;
 use self_cell::self_cell;
 
 use crate::fetch::Namespace;
+use crate::shared::lock;
 use crate::stores::Stores;
 
 /// What follows from the objects of a namespace.
@@ -91,8 +92,8 @@ impl Told {
 impl Judgements {
     /// The objects of a namespace as the watches show them now.
     pub fn within(&self, stores: &Stores, namespace: &str) -> Arc<Judged> {
-        let place = Arc::clone(self.places().entry(namespace.to_owned()).or_default());
-        let mut known = place.lock().unwrap_or_else(PoisonError::into_inner);
+        let place = Arc::clone(lock(&self.0).entry(namespace.to_owned()).or_default());
+        let mut known = lock(&place);
         let changes = [
             stores.groups.changes(namespace),
             stores.associations.changes(namespace),
@@ -108,7 +109,7 @@ impl Judgements {
         let objects = Namespace::new(stores, namespace);
         if objects.is_empty() {
             // Anybody can ask for any name.
-            self.places().remove(namespace);
+            lock(&self.0).remove(namespace);
         }
         let judged = Arc::new(Judged::of(objects));
         *known = Some(Known {
@@ -117,9 +118,5 @@ impl Judgements {
             judged: judged.clone(),
         });
         judged
-    }
-
-    fn places(&self) -> std::sync::MutexGuard<'_, HashMap<String, Place>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

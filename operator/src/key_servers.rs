@@ -11,7 +11,7 @@ use crds::admin::client::{Client, ClientError};
 use crds::admin::status::ServerStatus;
 use futures::future::join_all;
 use operator_core::key_server::build::ADMIN_PORT;
-use operator_core::key_server::observed::{PodState, PodView};
+use operator_core::key_server::observed::{Observed, PodState, PodView};
 use operator_core::names;
 use runtime::pem;
 use rustls::client::WebPkiServerVerifier;
@@ -19,7 +19,7 @@ use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::ServerName;
 use tokio::sync::Mutex;
 
-use crate::authority::{Authorities, GroupAuthorities, Purpose, Subject};
+use crate::authority::{Authorities, Authority, GroupAuthorities, Purpose};
 use crate::error::Error;
 
 /// Life of the operator's own certificate for the key servers of a group.
@@ -40,7 +40,6 @@ pub struct KeyServers {
     credentials: Arc<Mutex<HashMap<(String, String), Credentials>>>,
 }
 
-#[derive(Clone)]
 struct Credentials {
     tls: Arc<ClientConfig>,
     authorities: Arc<GroupAuthorities>,
@@ -73,20 +72,22 @@ impl KeyServers {
             Arc::ptr_eq(&credentials.authorities, &authorities)
                 && runtime::clock::now().duration_since(credentials.made) < USE
         });
-        let credentials = match usable {
-            Some(credentials) => credentials.clone(),
+        let tls = match usable {
+            Some(credentials) => credentials.tls.clone(),
             None => {
+                let tls = client_config(&authorities.tls)
+                    .map_err(|error| Error::Credentials(error.to_string()))?;
                 let made = Credentials {
-                    tls: client_config(&authorities)?,
+                    tls: tls.clone(),
                     authorities,
                     made: runtime::clock::now(),
                 };
-                known.insert(key, made.clone());
-                made
+                known.insert(key, made);
+                tls
             }
         };
         Ok(Dialled {
-            tls: credentials.tls,
+            tls,
             namespace: namespace.to_owned(),
             group: group.to_owned(),
         })
@@ -125,6 +126,12 @@ impl Dialled {
         join_all(questions).await.into_iter().flatten().collect()
     }
 
+    /// The ordinal of the primary among those that answered, and a client for it.
+    pub fn primary(&self, observed: &Observed) -> Option<(usize, Client)> {
+        let (ordinal, _) = observed.primary()?;
+        Some((ordinal, self.client(ordinal, observed.pods.get(&ordinal)?)?))
+    }
+
     /// A client for changes, at one pod.
     pub fn client(&self, ordinal: usize, pod: &PodView) -> Option<Client> {
         let address = SocketAddr::new(pod.address?, ADMIN_PORT);
@@ -151,39 +158,17 @@ pub(crate) fn words(error: &ClientError) -> String {
     text
 }
 
-fn client_config(authorities: &GroupAuthorities) -> Result<Arc<ClientConfig>, Error> {
-    let failed = |error: &dyn std::fmt::Display| Error::Credentials(error.to_string());
-    let subject = Subject {
-        common_name: "getvpn-operator".to_owned(),
-        unit: "operator".to_owned(),
-        dns_names: Vec::new(),
-    };
-    let issued = authorities
-        .tls
-        .issue(
-            &subject,
-            Purpose::Client,
-            LIFE,
-            runtime::clock::since_epoch(),
-        )
-        .map_err(|error| failed(&error))?;
+fn client_config(authority: &Authority) -> anyhow::Result<Arc<ClientConfig>> {
+    let (chain, key) = authority.certify_operator(Vec::new(), Purpose::Client, LIFE)?;
     let mut roots = RootCertStore::empty();
-    let authority = authorities.tls.certificate().as_bytes();
-    for certificate in pem::certificates(authority, "tls.crt").map_err(|error| failed(&error))? {
-        roots.add(certificate).map_err(|error| failed(&error))?;
+    for certificate in pem::certificates(authority.certificate().as_bytes(), "tls.crt")? {
+        roots.add(certificate)?;
     }
-    let chain = pem::certificates(issued.certificate.as_bytes(), "tls.crt")
-        .map_err(|error| failed(&error))?;
-    let key = pem::private_key(issued.key.as_bytes(), "tls.key").map_err(|error| failed(&error))?;
     let provider = runtime::tls::provider();
-    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
-        .build()
-        .map_err(|error| failed(&error))?;
+    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone());
     let config = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| failed(&error))?
-        .with_webpki_verifier(verifier)
-        .with_client_auth_cert(chain, key)
-        .map_err(|error| failed(&error))?;
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_webpki_verifier(verifier.build()?)
+        .with_client_auth_cert(chain, key)?;
     Ok(Arc::new(config))
 }

@@ -7,29 +7,21 @@
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::coordination::v1 as coordination;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta};
-use kube::api::{Patch, PatchParams, PostParams};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use kube::api::PostParams;
 use kube::{Api, Client, ResourceExt};
-use operator_core::conditions::time_from_millis;
 use operator_core::rbac;
 use serde_json::json;
 use tokio::time::{Interval, MissedTickBehavior, interval, timeout, timeout_at};
+
+use crate::{api, status};
 
 /// Longest time between two questions to the API server.
 const PERIOD: Duration = Duration::from_secs(2);
 /// Longest time that one answer may take.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A right that one replica holds at a time.
-pub trait Lease: Send {
-    /// Waits until this replica gains or loses the right, and says whether it has it now.
-    fn changed(&mut self) -> impl Future<Output = bool> + Send;
-
-    /// Gives the right up, so that another replica need not wait.
-    fn release(&mut self) -> impl Future<Output = ()> + Send;
-}
-
-/// The right by a Lease object in the operator's namespace.
+/// The right to act, which one replica holds at a time, by a Lease object in the operator's namespace.
 pub struct KubernetesLease {
     leases: Api<coordination::Lease>,
     identity: String,
@@ -64,6 +56,41 @@ impl KubernetesLease {
         }
     }
 
+    /// Waits until this replica gains or loses the right, and says whether it has it now.
+    pub async fn changed(&mut self) -> bool {
+        loop {
+            let before = self.renewed;
+            self.renewed = match before {
+                None => self.answer().await,
+                // Whatever the API server does meanwhile: another replica may act from then on.
+                Some(renewed) => timeout_at((renewed + self.duration).into(), self.answer())
+                    .await
+                    .unwrap_or_default(),
+            };
+            let held = self.renewed.is_some();
+            if held != before.is_some() {
+                return held;
+            }
+        }
+    }
+
+    /// Gives the right up, so that another replica need not wait.
+    pub async fn release(&mut self) {
+        if self.renewed.take().is_none() {
+            return;
+        }
+        // As this replica left it: another one may have it by now.
+        let version = self.seen.take().and_then(|(version, _)| version);
+        let releasing = give_up(&self.leases, &self.identity, version);
+        match timeout(self.patience, releasing).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "cannot release the lease; it will expire");
+            }
+            Err(_) => tracing::warn!("cannot release the lease in time; it will expire"),
+        }
+    }
+
     /// Asks until the API server answers. When that was begun, if this replica has the lease now.
     async fn answer(&mut self) -> Option<Instant> {
         loop {
@@ -90,13 +117,8 @@ impl KubernetesLease {
         let lease = match self.leases.get_opt(rbac::LEASE).await? {
             Some(lease) => lease,
             None => {
-                let lease = coordination::Lease {
-                    metadata: ObjectMeta {
-                        name: Some(rbac::LEASE.to_owned()),
-                        ..ObjectMeta::default()
-                    },
-                    spec: None,
-                };
+                let mut lease = coordination::Lease::default();
+                lease.metadata.name = Some(rbac::LEASE.to_owned());
                 self.leases.create(&PostParams::default(), &lease).await?
             }
         };
@@ -112,10 +134,7 @@ impl KubernetesLease {
         if !ours && !is_free(&spec, now.saturating_duration_since(since)) {
             return Ok(false);
         }
-        let time = u64::try_from(runtime::clock::since_epoch().as_millis())
-            .ok()
-            .and_then(time_from_millis)
-            .map(|time| MicroTime(time.0));
+        let time = Some(MicroTime(status::now().0));
         let transitions = spec.lease_transitions.unwrap_or_default();
         let spec = coordination::LeaseSpec {
             holder_identity: Some(self.identity.clone()),
@@ -131,10 +150,7 @@ impl KubernetesLease {
         };
         // With the version, so that of two replicas that take it at once one is refused.
         let patch = json!({ "metadata": { "resourceVersion": version }, "spec": spec });
-        let written = self
-            .leases
-            .patch(rbac::LEASE, &PatchParams::default(), &Patch::Merge(&patch))
-            .await?;
+        let written = api::merge(&self.leases, rbac::LEASE, patch).await?;
         self.seen = Some((written.resource_version(), now));
         Ok(true)
     }
@@ -172,62 +188,11 @@ async fn clear_holder(
     leases: &Api<coordination::Lease>,
     version: Option<String>,
 ) -> Result<(), kube::Error> {
-    let patch = Patch::Merge(json!({
+    let patch = json!({
         "metadata": { "resourceVersion": version },
         "spec": { "holderIdentity": null },
-    }));
-    let parameters = PatchParams::default();
-    leases.patch(rbac::LEASE, &parameters, &patch).await?;
-    Ok(())
-}
-
-impl Lease for KubernetesLease {
-    async fn changed(&mut self) -> bool {
-        loop {
-            let before = self.renewed;
-            self.renewed = match before {
-                None => self.answer().await,
-                // Whatever the API server does meanwhile: another replica may act from then on.
-                Some(renewed) => timeout_at((renewed + self.duration).into(), self.answer())
-                    .await
-                    .unwrap_or_default(),
-            };
-            let held = self.renewed.is_some();
-            if held != before.is_some() {
-                return held;
-            }
-        }
-    }
-
-    async fn release(&mut self) {
-        if self.renewed.take().is_none() {
-            return;
-        }
-        // As this replica left it: another one may have it by now.
-        let version = self.seen.take().and_then(|(version, _)| version);
-        let releasing = give_up(&self.leases, &self.identity, version);
-        match timeout(self.patience, releasing).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => {
-                tracing::warn!(%error, "cannot release the lease; it will expire");
-            }
-            Err(_) => tracing::warn!("cannot release the lease in time; it will expire"),
-        }
-    }
-}
-
-/// The right of the only replica.
-pub struct Always(pub bool);
-
-impl Lease for Always {
-    async fn changed(&mut self) -> bool {
-        if std::mem::replace(&mut self.0, true) {
-            std::future::pending::<()>().await;
-        }
-        true
-    }
-
-    async fn release(&mut self) {}
+    });
+    api::merge(leases, rbac::LEASE, patch).await.map(drop)
 }
 
 #[cfg(test)]

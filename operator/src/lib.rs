@@ -7,6 +7,7 @@
 // `println!` panics when its reader has gone; see `runtime::standard_output`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+pub mod api;
 #[cfg(test)]
 mod api_server;
 pub mod apply;
@@ -24,7 +25,6 @@ pub mod enrolment;
 pub mod error;
 pub mod events;
 pub mod fetch;
-pub mod gateways;
 pub mod judged;
 pub mod key_servers;
 pub mod lease;
@@ -39,6 +39,7 @@ pub mod reports;
 mod samples;
 pub mod secrets;
 pub mod serving;
+mod shared;
 pub mod status;
 pub mod store;
 pub mod stores;

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use crds::node_member::{NODE_LABEL, READY, ROLE};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::has_member_on_node;
+use operator_core::group_member::pods::{has_member_on_node, is_ready};
 use operator_core::injection::leaving;
 use operator_core::labels;
 use serde_json::json;
 
+use crate::api;
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
 use crate::store::{Touch, news};
@@ -67,15 +67,6 @@ pub(crate) fn is_agent(pod: &Pod) -> bool {
     labels::role(&pod.metadata) == Some(ROLE)
 }
 
-fn is_ready(pod: &Pod) -> bool {
-    let conditions = pod
-        .status
-        .iter()
-        .flat_map(|it| it.conditions.iter().flatten());
-    let mut ready = conditions.filter(|it| it.type_ == "Ready");
-    ready.any(|it| it.status == "True")
-}
-
 fn agents(context: &Context) -> impl Iterator<Item = Arc<Pod>> {
     let own = context.stores.pods.within(&context.arguments.namespace);
     own.into_iter().filter(|pod| is_agent(pod))
@@ -107,8 +98,8 @@ async fn mark(context: &Context, wanted: bool) -> Result<(), Error> {
             true if !needed.contains(&name) => json!(null),
             _ => continue,
         };
-        let patch = Patch::Merge(json!({ "metadata": { "labels": { NODE_LABEL: value } } }));
-        let patched = nodes.patch(&name, &PatchParams::default(), &patch).await;
+        let patch = json!({ "metadata": { "labels": { NODE_LABEL: value } } });
+        let patched = api::merge(&nodes, &name, patch).await;
         patched.doing(|| format!("label node {name}"))?;
     }
     Ok(())

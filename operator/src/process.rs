@@ -14,13 +14,13 @@ use runtime::https::{self, Endpoint, LONGEST_PAUSE};
 use runtime::patience::Patience;
 use runtime::shutdown::Shutdown;
 use tokio::net::TcpListener;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 
 use crate::check;
 use crate::cli::{Arguments, Command, Switch};
 use crate::context::Context;
 use crate::controllers;
-use crate::lease::{Always, KubernetesLease, Lease};
+use crate::lease::KubernetesLease;
 use crate::metrics::Metrics;
 use crate::serving::{self, Serving};
 use crate::{definitions, enrolment, webhook};
@@ -103,19 +103,9 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         // Asked to end, everything does: that is no failure.
         biased;
         () = ending.wait() => Ok(()),
-        ended = &mut acting => match ended {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(error)) => Err(error),
-            Err(error) => Err(error.into()),
-        },
-        Some(ended) = tasks.join_next() => match ended {
-            Ok(()) => Err(anyhow::anyhow!("a watch ended")),
-            Err(error) => Err(error.into()),
-        },
-        Some(ended) = servers.join_next() => match ended {
-            Ok(()) => Err(anyhow::anyhow!("an endpoint ended")),
-            Err(error) => Err(error.into()),
-        },
+        ended = &mut acting => ended.unwrap_or_else(|error| Err(error.into())),
+        Some(ended) = tasks.join_next() => Err(too_early("a watch", ended)),
+        Some(ended) = servers.join_next() => Err(too_early("an endpoint", ended)),
     };
     trigger.fire();
     if !acting.is_finished() && tokio::time::timeout(ENDING, &mut acting).await.is_err() {
@@ -127,6 +117,11 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     tasks.shutdown().await;
     tracing::info!("operator stopped");
     ended
+}
+
+/// Why the process exits when a task has ended that should not.
+fn too_early(task: &str, ended: Result<(), JoinError>) -> anyhow::Error {
+    ended.map_or_else(Into::into, |()| anyhow::anyhow!("{task} ended"))
 }
 
 /// Takes a reason not to be ready away once `done` is over. The task stays, as the end of one ends the process.
@@ -160,22 +155,11 @@ async fn endpoints(
     servers: &mut JoinSet<()>,
 ) -> anyhow::Result<()> {
     let arguments = &context.arguments;
-    let mut serve = async |endpoint: Endpoint, listen: SocketAddr, flag: &str, tls, router| {
-        let listener = bind(flag, listen).await?;
-        let shutdown = shutdown.clone();
-        servers.spawn(https::serve(endpoint, listener, tls, router, shutdown));
-        anyhow::Ok(())
-    };
     if arguments.webhook == Switch::Enabled {
         let router = webhook::router(context.clone(), serving.identity.clone());
-        serve(
-            WEBHOOK,
-            arguments.webhook_listen,
-            "--webhook-listen",
-            serving.webhook_tls.clone(),
-            router,
-        )
-        .await?;
+        let listener = bind("--webhook-listen", arguments.webhook_listen).await?;
+        let (tls, shutdown) = (serving.webhook_tls.clone(), shutdown.clone());
+        servers.spawn(https::serve(WEBHOOK, listener, tls, router, shutdown));
     }
     if arguments.enrolment == Switch::Enabled {
         let changes = enrolment::follow(&context.stores, tasks);
@@ -188,49 +172,47 @@ async fn endpoints(
             judgements: enrolment::Judgements::default(),
             refusals: Arc::default(),
         });
-        serve(
-            ENROLMENT,
-            arguments.enrolment_listen,
-            "--enrolment-listen",
-            serving.tls.clone(),
-            router,
-        )
-        .await?;
+        let listener = bind("--enrolment-listen", arguments.enrolment_listen).await?;
+        let (tls, shutdown) = (serving.tls.clone(), shutdown.clone());
+        servers.spawn(https::serve(ENROLMENT, listener, tls, router, shutdown));
     }
     Ok(())
 }
 
 /// Acts for as long as this replica has the right to, until the shutdown.
-async fn lead(context: Context, serving: Serving, shutdown: Shutdown) -> anyhow::Result<()> {
+async fn lead(context: Context, serving: Serving, mut shutdown: Shutdown) -> anyhow::Result<()> {
     let arguments = &context.arguments;
-    if arguments.leader_election == Switch::Disabled {
-        act(&context, &serving, Always(false), shutdown).await;
-        return Ok(());
-    }
-    let lease = KubernetesLease::new(
-        // Connections of its own: others may be busy, or dead without anybody knowing.
-        client(arguments).await?,
-        &arguments.namespace,
-        &arguments.pod_name,
-        arguments.lease_duration_seconds,
-    );
-    act(&context, &serving, lease, shutdown).await;
-    Ok(())
-}
-
-async fn act(context: &Context, serving: &Serving, mut lease: impl Lease, mut shutdown: Shutdown) {
+    let mut lease = match arguments.leader_election {
+        Switch::Disabled => None,
+        Switch::Enabled => Some(KubernetesLease::new(
+            // Connections of its own: others may be busy, or dead without anybody knowing.
+            client(arguments).await?,
+            &arguments.namespace,
+            &arguments.pod_name,
+            arguments.lease_duration_seconds,
+        )),
+    };
     context.stores.ready().await;
     let mut acting: Option<controllers::Acting> = None;
     loop {
+        let acts = acting.is_some();
+        let changed = async {
+            match &mut lease {
+                Some(lease) => lease.changed().await,
+                // The only replica has the right from the start, and never loses it.
+                None if acts => std::future::pending().await,
+                None => true,
+            }
+        };
         let held = tokio::select! {
             () = shutdown.wait() => break,
-            held = lease.changed() => held,
+            held = changed => held,
         };
         context.metrics.leader.set(held.into());
         match (held, acting.take()) {
             (true, None) => {
                 tracing::info!("this replica is the leader");
-                acting = Some(controllers::start(context, serving, &shutdown));
+                acting = Some(controllers::start(&context, &serving, &shutdown));
             }
             (false, Some(running)) => {
                 tracing::warn!("this replica is not the leader any more");
@@ -242,7 +224,10 @@ async fn act(context: &Context, serving: &Serving, mut lease: impl Lease, mut sh
     if let Some(running) = acting {
         running.finish(LAST_WORK).await;
     }
-    lease.release().await;
+    if let Some(lease) = &mut lease {
+        lease.release().await;
+    }
+    Ok(())
 }
 
 /// The client for the cluster that the command line names.

@@ -1,28 +1,21 @@
 //! What members said about themselves, as far as this replica heard it.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use crds::enrolment::MemberReport;
+use crds::node_member::PodName;
+use operator_core::group_member::pods::MemberPod;
 use tokio::sync::broadcast;
 
 /// A report older than this says nothing any more. Members report at least every minute, each time to any of the replicas.
 const AGE: Duration = Duration::from_secs(600);
 
-/// A pod by name, with the identity that tells it from an earlier pod of that name.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct PodKey {
-    pub namespace: String,
-    pub name: String,
-    /// `metadata.uid`.
-    pub uid: String,
-}
-
 #[derive(Debug, Default)]
 struct Latest {
     /// What each pod said, and when this replica heard it.
-    reports: HashMap<PodKey, (MemberReport, Instant)>,
+    reports: BTreeMap<PodName, (MemberReport, Instant)>,
     /// When old reports were last thrown away.
     swept: Option<Instant>,
 }
@@ -31,7 +24,7 @@ struct Latest {
 #[derive(Clone, Debug)]
 pub struct Reports {
     latest: Arc<RwLock<Latest>>,
-    changed: broadcast::Sender<PodKey>,
+    changed: broadcast::Sender<PodName>,
 }
 
 impl Default for Reports {
@@ -45,7 +38,7 @@ impl Default for Reports {
 
 impl Reports {
     /// Remembers `report`. Tells listeners only when it differs from the one before.
-    pub fn put(&self, pod: PodKey, report: MemberReport) {
+    pub fn put(&self, pod: PodName, report: MemberReport) {
         if self.remember(pod.clone(), report, runtime::clock::now()) {
             // Nobody listens while this replica does not lead.
             let _ = self.changed.send(pod);
@@ -54,31 +47,36 @@ impl Reports {
 
     /// Whether `report` differs from the one before. Pods that are gone report no more, and are forgotten with what is
     /// old.
-    fn remember(&self, pod: PodKey, report: MemberReport, now: Instant) -> bool {
+    fn remember(&self, pod: PodName, report: MemberReport, now: Instant) -> bool {
         let mut latest = self.latest.write().unwrap_or_else(PoisonError::into_inner);
         let since = |at: Instant| now.saturating_duration_since(at);
         if latest.swept.is_none_or(|swept| since(swept) > AGE) {
             latest.reports.retain(|_, (_, at)| since(*at) <= AGE);
             latest.swept = Some(now);
         }
-        let differs = latest
-            .reports
-            .get(&pod)
-            .is_none_or(|(before, _)| *before != report);
-        latest.reports.insert(pod, (report, now));
-        differs
+        let before = latest.reports.insert(pod, (report.clone(), now));
+        before.is_none_or(|(before, _)| before != report)
     }
 
     /// The last report of a pod, unless it is too old to say anything.
-    pub fn get(&self, pod: &PodKey) -> Option<MemberReport> {
+    pub fn get(&self, pod: &PodName) -> Option<MemberReport> {
         let latest = self.latest.read().unwrap_or_else(PoisonError::into_inner);
         let (report, at) = latest.reports.get(pod)?;
         let age = runtime::clock::now().saturating_duration_since(*at);
         (age <= AGE).then(|| report.clone())
     }
 
+    /// The same of a pod with a sidecar in `namespace`.
+    pub fn of_pod(&self, namespace: &str, pod: &MemberPod) -> Option<MemberReport> {
+        self.get(&PodName {
+            namespace: namespace.to_owned(),
+            name: pod.name.clone(),
+            uid: pod.uid.clone(),
+        })
+    }
+
     /// Pods whose report changed from now on. A listener that falls behind by 1024 is told so.
-    pub fn changes(&self) -> broadcast::Receiver<PodKey> {
+    pub fn changes(&self) -> broadcast::Receiver<PodName> {
         self.changed.subscribe()
     }
 }
@@ -87,8 +85,8 @@ impl Reports {
 mod tests {
     use super::*;
 
-    fn pod(name: &str) -> PodKey {
-        PodKey {
+    fn pod(name: &str) -> PodName {
+        PodName {
             namespace: "wan".to_owned(),
             name: name.to_owned(),
             uid: "1".to_owned(),

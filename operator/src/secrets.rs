@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::{Patch, PatchParams, PostParams};
+use kube::api::PostParams;
 use kube::{Api, Client};
 use operator_core::key_server::build::meta;
 use operator_core::key_server::build::secrets::{
@@ -19,11 +19,13 @@ use operator_core::names;
 use serde_json::json;
 use zeroize::Zeroizing;
 
+use crate::api::{self, text};
 use crate::apply::{Applier, aside, own};
 use crate::authority::{
     Authorities, Authority, AuthorityError, IssueError, Issued, Purpose, Subject, present,
 };
 use crate::error::{Doing as _, Error};
+use crate::fetch::CLAIM;
 use crate::metrics::Metrics;
 
 /// Writes the Secrets of key servers.
@@ -59,27 +61,17 @@ impl Secrets {
         let authorities = self.authorities.get_or_make(namespace, group).await?;
         let mut foreign = Vec::new();
         aside(&mut foreign, self.sealing(inputs).await)?;
-        let build: fn(&Inputs, &Pem<'_>) -> Secret = secrets::reader;
-        let reader = know_readers.then(|| {
-            let wanted = certificates::reader(inputs);
-            (wanted, names::reader_secret(group), Purpose::Client, build)
-        });
-        let always = [
-            (
-                certificates::tls(inputs),
-                names::tls_secret(group),
-                Purpose::Peer,
-                secrets::tls as fn(&Inputs, &Pem<'_>) -> Secret,
-            ),
-            (
-                certificates::admin(inputs),
-                names::admin_secret(group),
-                Purpose::Client,
-                secrets::admin,
-            ),
+        let (tls, admin) = (certificates::tls(inputs), certificates::admin(inputs));
+        let mut all = vec![
+            (tls, names::tls_secret(group), Purpose::Peer),
+            (admin, names::admin_secret(group), Purpose::Client),
         ];
-        for (wanted, name, purpose, build) in always.into_iter().chain(reader) {
-            let done = self.tls(inputs, &authorities.tls, &wanted, &name, purpose, build);
+        if know_readers {
+            let reader = certificates::reader(inputs);
+            all.push((reader, names::reader_secret(group), Purpose::Client));
+        }
+        for (wanted, name, purpose) in all {
+            let done = self.tls(inputs, &authorities.tls, &wanted, &name, purpose);
             aside(&mut foreign, done.await)?;
         }
         aside(&mut foreign, self.ike(inputs, &authorities.ike).await)?;
@@ -94,7 +86,6 @@ impl Secrets {
         wanted: &Wanted,
         name: &str,
         purpose: Purpose,
-        build: fn(&Inputs, &Pem<'_>) -> Secret,
     ) -> Result<(), Error> {
         let secret = self.read_own(inputs, name).await?;
         let entries = secret
@@ -106,7 +97,7 @@ impl Secrets {
             key: &issued.key,
             trust: authority.certificate(),
         };
-        let object = build(inputs, &pem);
+        let object = secrets::for_tls(inputs, name.to_owned(), &pem);
         let present = secret.as_ref().map(|secret| &secret.metadata);
         self.applier.ensure(&object, present).await?;
         Ok(())
@@ -114,12 +105,8 @@ impl Secrets {
 
     /// Version of a Secret of the user, without its content; `None` when it is not there.
     pub async fn version(&self, namespace: &str, name: &str) -> Result<Option<String>, Error> {
-        let api: Api<Secret> = Api::namespaced(self.client.clone(), namespace);
-        let found = api
-            .get_metadata_opt(name)
-            .await
-            .doing(|| format!("read Secret {namespace}/{name}"))?;
-        Ok(found.and_then(|found| found.metadata.resource_version))
+        let found = api::read_metadata::<Secret>(&self.client, "Secret", namespace, name).await?;
+        Ok(found.and_then(|found| found.resource_version))
     }
 
     /// What key servers prove themselves to members with.
@@ -213,13 +200,9 @@ impl Secrets {
                 Err(error) => Err(error),
             };
         }
-        let claims: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), namespace);
         for ordinal in 0..MOST_REPLICAS {
             let claim = names::volume_claim(group, ordinal);
-            let found = claims
-                .get_opt(&claim)
-                .await
-                .doing(|| format!("read volume claim {namespace}/{claim}"))?;
+            let found = api::read(&self.client, CLAIM, namespace, &claim).await?;
             let holds_state = |claim: PersistentVolumeClaim| {
                 claim.metadata.deletion_timestamp.is_none()
                     && ownership::is_claim_of(group, &claim.metadata)
@@ -237,11 +220,9 @@ impl Secrets {
             field_manager: Some(operator_core::labels::MANAGER.to_owned()),
             ..PostParams::default()
         };
-        match api.create(&parameters, &secret).await {
-            Ok(_) => Ok(()),
-            // Also when somebody was quicker: the next look tells whether theirs is the key.
-            Err(error) => Err(error).doing(|| format!("create Secret {namespace}/{name}")),
-        }
+        // An error also when somebody was quicker: the next look tells whether theirs is the key.
+        let created = api.create(&parameters, &secret).await.map(drop);
+        created.doing(|| format!("create Secret {namespace}/{name}"))
     }
 
     /// Lets the sealing key go with the group or stay, as the volumes do: that may have changed since it was made, and
@@ -253,11 +234,11 @@ impl Secrets {
             return Ok(());
         }
         let api: Api<Secret> = Api::namespaced(self.client.clone(), namespace);
-        let patch = Patch::Merge(json!({ "metadata": {
+        let patch = json!({ "metadata": {
             "resourceVersion": present.resource_version,
             "ownerReferences": wanted,
-        } }));
-        match api.patch(&name, &PatchParams::default(), &patch).await {
+        } });
+        match api::merge(&api, &name, patch).await {
             Ok(_) => Ok(()),
             // Some clusters let only those change an owner who may delete the object. The group does not wait for that.
             Err(kube::Error::Api(status)) if status.code == 403 => {
@@ -310,16 +291,8 @@ impl Secrets {
     }
 
     async fn read(&self, namespace: &str, name: &str) -> Result<Option<Secret>, Error> {
-        let api: Api<Secret> = Api::namespaced(self.client.clone(), namespace);
-        api.get_opt(name)
-            .await
-            .doing(|| format!("read Secret {namespace}/{name}"))
+        api::read(&self.client, "Secret", namespace, name).await
     }
-}
-
-fn text(secret: &Secret, entry: &str) -> Option<Zeroizing<String>> {
-    let value = secret.data.as_ref()?.get(entry)?;
-    String::from_utf8(value.0.clone()).ok().map(Zeroizing::new)
 }
 
 /// Whether this can be the key that seals volumes.

@@ -23,7 +23,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::authority::{Purpose, Subject};
+use crate::authority::Purpose;
 use crate::cli::Arguments;
 
 /// Life of a certificate.
@@ -107,18 +107,9 @@ async fn make(secrets: &Api<Secret>, arguments: &Arguments) -> anyhow::Result<Ma
     let found = authorities::ensure(secrets).await?;
     let authority = found.present;
     let name = names::service_host(names::ENROLMENT_SERVICE, &arguments.namespace);
-    let subject = Subject {
-        common_name: "getvpn-operator".to_owned(),
-        unit: "operator".to_owned(),
-        dns_names: vec![
-            name.clone(),
-            names::service_host(names::WEBHOOK_SERVICE, &arguments.namespace),
-        ],
-    };
-    let now = runtime::clock::since_epoch();
-    let issued = authority.issue(&subject, Purpose::Server, LIFE, now)?;
-    let chain = pem::certificates(issued.certificate.as_bytes(), "tls.crt")?;
-    let key = pem::private_key(issued.key.as_bytes(), "tls.key")?;
+    let webhook = names::service_host(names::WEBHOOK_SERVICE, &arguments.namespace);
+    let dns_names = vec![name.clone(), webhook];
+    let (chain, key) = authority.certify_operator(dns_names, Purpose::Server, LIFE)?;
     let tls = ServerConfig::builder_with_provider(runtime::tls::provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_no_client_auth()

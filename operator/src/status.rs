@@ -1,41 +1,33 @@
 //! Status of users' objects: written when it changed, by a manager of its own, and never anything else of the object.
 
-use std::fmt::Debug;
-
-use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::Api;
 use kube::api::{Patch, PatchParams};
-use kube::{Api, Client, Resource};
+use operator_core::conditions::time_from_millis;
 use operator_core::labels;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 use serde_json::json;
 
+use crate::api::Namespaced;
+use crate::context::Context;
 use crate::error::{Doing as _, Error};
-use crate::metrics::{KindLabel, Metrics};
+use crate::metrics::KindLabel;
 
 /// Writes `status` of `object` when it differs from `present`. Says whether it did.
 /// Errors: What the API server refuses. An object that is gone is no error.
-pub async fn write<K, S>(
-    client: &Client,
-    metrics: &Metrics,
+pub async fn write<K: Namespaced, S: Serialize + PartialEq>(
+    context: &Context,
     object: &K,
     present: Option<&S>,
     status: &S,
     kind: &'static str,
-) -> Result<bool, Error>
-where
-    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
-        + Clone
-        + Debug
-        + DeserializeOwned,
-    S: Serialize + PartialEq,
-{
+) -> Result<bool, Error> {
     if present == Some(status) {
         return Ok(false);
     }
     let namespace = object.meta().namespace.clone().unwrap_or_default();
     let name = object.meta().name.clone().unwrap_or_default();
-    let api: Api<K> = Api::namespaced(client.clone(), &namespace);
+    let api: Api<K> = Api::namespaced(context.client.clone(), &namespace);
     let patch = json!({
         "apiVersion": K::api_version(&()),
         "kind": K::kind(&()),
@@ -49,15 +41,18 @@ where
         .await
     {
         Ok(_) => {
-            metrics
-                .status_writes
-                .get_or_create(&KindLabel { kind })
-                .inc();
+            let writes = &context.metrics.status_writes;
+            writes.get_or_create(&KindLabel { kind }).inc();
             Ok(true)
         }
-        Err(kube::Error::Api(answer)) if answer.code == 404 => Ok(false),
-        // An object of the same name that is another one.
-        Err(kube::Error::Api(answer)) if answer.code == 409 => Ok(false),
+        // It is gone, or another object has its name.
+        Err(kube::Error::Api(answer)) if matches!(answer.code, 404 | 409) => Ok(false),
         Err(error) => Err(error).doing(|| format!("write the status of {kind} {namespace}/{name}")),
     }
+}
+
+/// The time of day in whole seconds, for status.
+pub(crate) fn now() -> Time {
+    let milliseconds = u64::try_from(runtime::clock::since_epoch().as_millis()).unwrap_or(0);
+    time_from_millis(milliseconds).unwrap_or_else(|| Time(Default::default()))
 }

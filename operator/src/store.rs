@@ -4,17 +4,21 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
+use std::sync::{Arc, Mutex};
 
 use futures::{Stream, StreamExt};
+use k8s_openapi::ClusterResourceScope;
 use kube::runtime::reflector::store::Writer;
 use kube::runtime::reflector::{ObjectRef, Store, store};
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, watcher as watch_objects};
-use kube::{Api, Client, Resource, core::PartialObjectMeta};
-use serde::de::DeserializeOwned;
+use kube::{Api, Client, Resource};
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
+
+use crate::api::{Kind, Namespaced};
+use crate::shared::lock;
 
 /// What happened to an object.
 #[derive(Clone, Debug)]
@@ -47,6 +51,42 @@ pub(crate) async fn news<K: Clone>(
     }
 }
 
+/// Calls `act` with everything that is received, and with `None` where it fell behind. Ends with the senders.
+pub(crate) async fn listen<T: Clone>(
+    mut receiver: broadcast::Receiver<T>,
+    mut act: impl FnMut(Option<T>),
+) {
+    loop {
+        match receiver.recv().await {
+            Err(broadcast::error::RecvError::Closed) => return,
+            received => act(received.ok()),
+        }
+    }
+}
+
+/// Tells which touches change what `mark` finds in their objects.
+pub(crate) fn changed_in<K: Kind, M: PartialEq + Clone + Send>(
+    mark: fn(&K) -> M,
+) -> impl FnMut(&Touch<K>) -> bool + Send {
+    let mut known = HashMap::new();
+    move |touch| {
+        let meta = touch.object().meta();
+        let name = (meta.namespace.clone(), meta.name.clone());
+        match touch {
+            Touch::Seen(object) => {
+                let mark = mark(object);
+                known.insert(name, mark.clone()) != Some(mark)
+            }
+            Touch::Gone(_) => known.remove(&name).is_some(),
+        }
+    }
+}
+
+/// A short stand-in for a value, good within this process.
+pub(crate) fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
+}
+
 /// How often objects changed, by namespace, and how often whole scopes were listed again. What only their status says does not
 /// count.
 #[derive(Default)]
@@ -59,7 +99,8 @@ struct Changes {
 type Listed = BTreeMap<Option<String>, bool>;
 
 /// Objects of one kind in all the scopes that are looked after. Clones share them.
-pub struct Objects<K: Resource<DynamicType = ()> + Clone + 'static> {
+#[derive(Clone)]
+pub struct Objects<K: Kind> {
     scopes: Arc<BTreeMap<Option<String>, Store<K>>>,
     touched: broadcast::Sender<Touch<K>>,
     changes: Arc<Mutex<Changes>>,
@@ -67,18 +108,7 @@ pub struct Objects<K: Resource<DynamicType = ()> + Clone + 'static> {
     listed: watch::Receiver<Listed>,
 }
 
-impl<K: Resource<DynamicType = ()> + Clone + 'static> Clone for Objects<K> {
-    fn clone(&self) -> Self {
-        Self {
-            scopes: self.scopes.clone(),
-            touched: self.touched.clone(),
-            changes: self.changes.clone(),
-            listed: self.listed.clone(),
-        }
-    }
-}
-
-impl<K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static> Objects<K> {
+impl<K: Kind> Objects<K> {
     /// The object of that name.
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<K>> {
         let key = ObjectRef::new(name).within(namespace);
@@ -104,17 +134,13 @@ impl<K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static> Objects<K> {
     /// A number that rises with each change of an object in a namespace but for its status. Ask for it before the objects: then
     /// these are at least as new.
     pub fn changes(&self, namespace: &str) -> u64 {
-        let changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let changes = lock(&self.changes);
         changes.lists + changes.within.get(namespace).copied().unwrap_or_default()
     }
 
     fn select(&self, wanted: impl Fn(&K) -> bool) -> Vec<Arc<K>> {
-        let mut found: Vec<Arc<K>> = self
-            .scopes
-            .values()
-            .flat_map(Store::state)
-            .filter(|object| wanted(object))
-            .collect();
+        let found = self.stores().flat_map(Store::state);
+        let mut found: Vec<Arc<K>> = found.filter(|object| wanted(object)).collect();
         found.sort_by(|one, other| {
             let (one, other) = (one.meta(), other.meta());
             (&one.namespace, &one.name).cmp(&(&other.namespace, &other.name))
@@ -131,11 +157,7 @@ impl<K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static> Objects<K> {
     pub async fn ready(&self) {
         let wanted = self.scopes.len();
         let mut listed = self.listed.clone();
-        let all = listed
-            .wait_for(|scopes| scopes.len() >= wanted)
-            .await
-            .is_ok();
-        if !all {
+        if listed.wait_for(|all| all.len() >= wanted).await.is_err() {
             // The watches ended, and the process ends with them.
             std::future::pending::<()>().await;
         }
@@ -159,46 +181,15 @@ impl<K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static> Objects<K> {
     }
 }
 
-/// Starts watches of whole objects in `scopes`; `None` is all namespaces.
-pub fn watch<K>(
+/// Starts watches in `scopes`; `None` is all namespaces.
+pub fn watch<K: Namespaced>(
     client: &Client,
     scopes: &[Option<String>],
     config: &watcher::Config,
     tasks: &mut JoinSet<()>,
-) -> Objects<K>
-where
-    K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
-        + Clone
-        + Debug
-        + DeserializeOwned
-        + Send
-        + Sync
-        + 'static,
-{
+) -> Objects<K> {
     collect(scopes, tasks, |scope| {
-        let api: Api<K> = namespaced(client, scope);
-        watch_objects(api, config.clone())
-    })
-}
-
-/// Starts watches of the metadata of objects in `scopes`; `None` is all namespaces.
-pub fn watch_metadata<K>(
-    client: &Client,
-    scopes: &[Option<String>],
-    config: &watcher::Config,
-    tasks: &mut JoinSet<()>,
-) -> Objects<PartialObjectMeta<K>>
-where
-    K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
-        + Clone
-        + Debug
-        + DeserializeOwned
-        + Send
-        + Sync
-        + 'static,
-{
-    collect(scopes, tasks, |scope| {
-        let api: Api<PartialObjectMeta<K>> = match scope {
+        let api = match scope {
             Some(namespace) => Api::namespaced(client.clone(), namespace),
             None => Api::all(client.clone()),
         };
@@ -206,67 +197,23 @@ where
     })
 }
 
-/// Starts one watch of whole objects of a kind that is in no namespace.
-pub fn watch_global<K>(
+/// Starts one watch of a kind that is in no namespace.
+pub fn watch_global<K: Kind<Scope = ClusterResourceScope>>(
     client: &Client,
     config: &watcher::Config,
     tasks: &mut JoinSet<()>,
-) -> Objects<K>
-where
-    K: Resource<DynamicType = (), Scope = k8s_openapi::ClusterResourceScope>
-        + Clone
-        + Debug
-        + DeserializeOwned
-        + Send
-        + Sync
-        + 'static,
-{
+) -> Objects<K> {
     collect(&[None], tasks, |_| {
-        watch_objects(Api::<K>::all(client.clone()), config.clone())
+        watch_objects(Api::all(client.clone()), config.clone())
     })
 }
 
-/// Starts one watch of the metadata of a kind that is in no namespace.
-pub fn watch_global_metadata<K>(
-    client: &Client,
-    config: &watcher::Config,
-    tasks: &mut JoinSet<()>,
-) -> Objects<PartialObjectMeta<K>>
-where
-    K: Resource<DynamicType = (), Scope = k8s_openapi::ClusterResourceScope>
-        + Clone
-        + Debug
-        + DeserializeOwned
-        + Send
-        + Sync
-        + 'static,
-{
-    collect(&[None], tasks, |_| {
-        watch_objects(
-            Api::<PartialObjectMeta<K>>::all(client.clone()),
-            config.clone(),
-        )
-    })
-}
-
-/// The API of a kind in a scope.
-pub fn namespaced<K>(client: &Client, scope: Option<&str>) -> Api<K>
-where
-    K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>,
-{
-    match scope {
-        Some(namespace) => Api::namespaced(client.clone(), namespace),
-        None => Api::all(client.clone()),
-    }
-}
-
-fn collect<K, S>(
+fn collect<K: Kind, S>(
     scopes: &[Option<String>],
     tasks: &mut JoinSet<()>,
     stream: impl Fn(Option<&str>) -> S,
 ) -> Objects<K>
 where
-    K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static,
     S: Stream<Item = watcher::Result<Event<K>>> + Send + 'static,
 {
     let (touched, _) = broadcast::channel(4096);
@@ -294,16 +241,14 @@ where
 }
 
 /// Applies every event of a watch to its store, then tells the listeners.
-async fn follow<K>(
+async fn follow<K: Kind>(
     stream: impl Stream<Item = watcher::Result<Event<K>>>,
     mut writer: Writer<K>,
     touched: broadcast::Sender<Touch<K>>,
     changes: Arc<Mutex<Changes>>,
     scope: Option<String>,
     listed: watch::Sender<Listed>,
-) where
-    K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static,
-{
+) {
     let mut stream = std::pin::pin!(stream);
     let reader = writer.as_reader();
     let mut before: Vec<Arc<K>> = Vec::new();
@@ -339,10 +284,7 @@ async fn follow<K>(
             _ => None,
         };
         writer.apply_watcher_event(&event);
-        changes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .count(&event, known.as_deref());
+        lock(&changes).count(&event, known.as_deref());
         // Nobody listens while this replica does not lead.
         match event {
             Event::Apply(object) => drop(touched.send(Touch::Seen(Arc::new(object)))),

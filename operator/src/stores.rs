@@ -12,6 +12,7 @@ use kube::Client;
 use kube::core::PartialObjectMeta;
 use kube::runtime::watcher;
 use operator_core::labels;
+use operator_core::lists::distinct;
 use tokio::task::JoinSet;
 
 use crate::cli::Arguments;
@@ -69,11 +70,11 @@ impl Stores {
             pods: store::watch(client, &scopes, &ours, tasks),
             sets: store::watch(client, &scopes, &managed, tasks),
             owned: Owned {
-                config_maps: store::watch_metadata(client, &scopes, &managed, tasks),
-                services: store::watch_metadata(client, &scopes, &managed, tasks),
-                service_accounts: store::watch_metadata(client, &scopes, &managed, tasks),
-                disruption_budgets: store::watch_metadata(client, &scopes, &managed, tasks),
-                network_policies: store::watch_metadata(client, &scopes, &managed, tasks),
+                config_maps: store::watch(client, &scopes, &managed, tasks),
+                services: store::watch(client, &scopes, &managed, tasks),
+                service_accounts: store::watch(client, &scopes, &managed, tasks),
+                disruption_budgets: store::watch(client, &scopes, &managed, tasks),
+                network_policies: store::watch(client, &scopes, &managed, tasks),
             },
             services: store::watch(client, &scopes, &all, tasks),
             slices: store::watch(client, &scopes, &all, tasks),
@@ -83,7 +84,7 @@ impl Stores {
             namespaces: arguments
                 .watch_namespaces
                 .is_empty()
-                .then(|| store::watch_global_metadata(client, &all, tasks)),
+                .then(|| store::watch_global(client, &all, tasks)),
         }
     }
 
@@ -131,8 +132,6 @@ pub fn scopes(arguments: &Arguments) -> Vec<Option<String>> {
     if arguments.watch_namespaces.is_empty() {
         return vec![None];
     }
-    let mut names = arguments.watch_namespaces.clone();
-    names.sort_unstable();
-    names.dedup();
+    let names = distinct(arguments.watch_namespaces.iter().cloned());
     names.into_iter().map(Some).collect()
 }

@@ -1,7 +1,7 @@
 //! Pods that no watch shows, as they have no part in a group: a cluster may have many.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -12,9 +12,15 @@ use operator_core::labels;
 use tokio::sync::OnceCell;
 
 use crate::error::{Doing as _, Error};
+use crate::shared::lock;
 
 /// How long an answer is good. A change of a group has each of its GroupMembers look, and there may be a thousand.
 const FRESH: Duration = Duration::from_secs(2);
+
+/// Field selector of [`Pods::alive`].
+const ALIVE: &str = "status.phase!=Succeeded,status.phase!=Failed";
+/// That of [`Pods::ended`].
+const ENDED: &str = "status.phase!=Pending,status.phase!=Running,status.phase!=Unknown";
 
 /// The pods of one namespace without a part, with their names, their labels, and what they say of GroupMembers.
 #[derive(Debug)]
@@ -34,24 +40,16 @@ pub struct Unmarked(Arc<Mutex<HashMap<String, Answer>>>);
 
 impl Unmarked {
     pub async fn within(&self, client: &Client, namespace: &str) -> Result<Arc<Pods>, Error> {
-        let answer = self.answers(|all| all.entry(namespace.to_owned()).or_default().clone());
+        let answer = Arc::clone(lock(&self.0).entry(namespace.to_owned()).or_default());
         let ask = async || {
             let (alive, ended) = tokio::try_join!(
-                list(
-                    client,
-                    namespace,
-                    "status.phase!=Succeeded,status.phase!=Failed"
-                ),
-                list(
-                    client,
-                    namespace,
-                    "status.phase!=Pending,status.phase!=Running,status.phase!=Unknown"
-                ),
+                list(client, namespace, ALIVE),
+                list(client, namespace, ENDED)
             )?;
             let (own, namespace) = (self.clone(), namespace.to_owned());
             tokio::spawn(async move {
                 tokio::time::sleep(FRESH).await;
-                own.answers(|all| all.remove(&namespace));
+                own.forget(&namespace);
             });
             Ok(Arc::new(Pods { alive, ended }))
         };
@@ -60,11 +58,7 @@ impl Unmarked {
 
     /// The next question for a namespace goes to the API server: its pods have changed.
     pub fn forget(&self, namespace: &str) {
-        self.answers(|all| all.remove(namespace));
-    }
-
-    fn answers<T>(&self, act: impl FnOnce(&mut HashMap<String, Answer>) -> T) -> T {
-        act(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        lock(&self.0).remove(namespace);
     }
 }
 

@@ -87,21 +87,15 @@ fn resources() -> Resources {
 
 async fn mutate(State(webhook): State<Webhook>, octets: Bytes) -> Result<Json<Value>, StatusCode> {
     let begun = runtime::clock::now();
-    let stores = &webhook.context.stores;
+    let (context, stores) = (&webhook.context, &webhook.context.stores);
     let of_watches = |namespace: &str| {
         // Where GroupMembers may not be listed, nobody knows that none chooses the pod.
         let known = stores.knows(namespace);
-        known.then(|| webhook.context.judgements.within(stores, namespace))
+        known.then(|| context.judgements.within(stores, namespace))
     };
     let (review, decision, all) = webhook.judge(&octets, &of_watches).await?;
     if !matches!(decision, Decision::NotSelected | Decision::Refuse(_)) {
-        return Ok(Json(answer(
-            &webhook.context,
-            &review,
-            &decision,
-            &all,
-            begun,
-        )));
+        return Ok(Json(answer(context, &review, &decision, &all, begun)));
     }
     // What was applied a moment before the pod, such as its GroupMember, may not have arrived yet: without a sidecar the pod
     // would send unencrypted. While this waits it holds no more than the octets.
@@ -114,26 +108,15 @@ async fn mutate(State(webhook): State<Webhook>, octets: Bytes) -> Result<Json<Va
     };
     // Most pods are no members. To list everything for each of them would take long where there is much.
     let arrived = || stores.members.within(&namespace).len();
-    let (review, decision, all) = if !refused
-        && webhook
-            .views
-            .members(&namespace)
-            .await
-            .map_err(unavailable)?
-            == Some(arrived())
-    {
+    let counted = webhook.views.members(&namespace);
+    let is_current = !refused && counted.await.map_err(unavailable)? == Some(arrived());
+    let (review, decision, all) = if is_current {
         webhook.judge(&octets, of_watches).await?
     } else {
         let all = webhook.views.now(&namespace).await.map_err(unavailable)?;
         webhook.judge(&octets, |_| Some(all)).await?
     };
-    Ok(Json(answer(
-        &webhook.context,
-        &review,
-        &decision,
-        &all,
-        begun,
-    )))
+    Ok(Json(answer(context, &review, &decision, &all, begun)))
 }
 
 impl Webhook {
@@ -214,11 +197,9 @@ fn answer(
         response["patchType"] = json!("JSONPatch");
         response["patch"] = json!(ByteString(octets));
     }
-    context
-        .metrics
-        .injections
-        .get_or_create(&DecisionLabel { decision: label })
-        .inc();
+    let metrics = &context.metrics;
+    let counted = DecisionLabel { decision: label };
+    metrics.injections.get_or_create(&counted).inc();
     runtime::traces::record("admission", begun, |span| {
         span.set("k8s.namespace.name", namespace.to_owned());
         span.set("k8s.pod.name", pod_name(pod).to_owned());
@@ -232,10 +213,8 @@ fn answer(
             Decision::NotSelected | Decision::AlreadyInjected | Decision::Inject(_) => {}
         }
     });
-    context
-        .metrics
-        .injection_seconds
-        .observe(runtime::clock::now().duration_since(begun).as_secs_f64());
+    let seconds = runtime::clock::now().duration_since(begun).as_secs_f64();
+    metrics.injection_seconds.observe(seconds);
     json!({
         "apiVersion": "admission.k8s.io/v1",
         "kind": "AdmissionReview",
@@ -254,18 +233,14 @@ fn pod_name(pod: &Value) -> &str {
 /// Whether a pod can have this name, or one that begins so (RFC 1123 subdomains, as Kubernetes limits them).
 fn can_begin_a_name(text: &str) -> bool {
     let plain = |octet: u8| octet.is_ascii_lowercase() || octet.is_ascii_digit();
-    let mut labels = text.split('.').peekable();
     let fits = |label: &str, last: bool| {
         let octets = label.as_bytes();
         octets.first().copied().is_some_and(plain)
             && octets.iter().all(|octet| plain(*octet) || *octet == b'-')
             && (last || octets.last().copied().is_some_and(plain))
     };
-    let mut all = true;
-    while let Some(label) = labels.next() {
-        all &= fits(label, labels.peek().is_none());
-    }
-    all && text.len() <= 253
+    let mut from_the_end = text.rsplit('.').enumerate();
+    text.len() <= 253 && from_the_end.all(|(index, label)| fits(label, index == 0))
 }
 
 fn tell(

@@ -7,6 +7,7 @@
 
 mod common;
 
+use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crds::enrolment::{GroupOrigin, WatchAnswer};
@@ -23,6 +24,7 @@ use crds::v1alpha1::{
 
 use crate::fingerprint;
 use crate::flow::ValueError;
+use crate::lists::distinct;
 use crate::member::{Surroundings, allow_clear, presets, service_port};
 pub use common::{
     Local, external_key_servers, group_config, host_config, identity, key_server_identity,
@@ -51,17 +53,17 @@ pub struct KeyServer {
 /// What the pod has to do with one group.
 #[derive(Clone, Debug)]
 pub struct Membership<'a> {
-    /// How it takes part.
-    pub member: &'a GroupMember,
+    /// How it takes part, with the pods that it talks to unencrypted written out.
+    pub member: Cow<'a, GroupMember>,
     pub group: &'a GetVpnGroup,
     /// The group whose key servers serve it: itself, or the one named by `keyServersFrom`.
     pub host: &'a GetVpnGroup,
     /// Key servers of `host` that have an address.
-    pub key_servers: &'a [KeyServer],
+    pub key_servers: Vec<KeyServer>,
     /// Addresses of the Service through which any of them can be reached.
-    pub register: &'a [IpAddr],
+    pub register: Vec<IpAddr>,
     /// Addresses of all pods that are members of `group`; may hold the pod's own.
-    pub receivers: &'a [IpAddr],
+    pub receivers: Vec<IpAddr>,
 }
 
 /// Why there is no configuration yet.
@@ -70,7 +72,6 @@ pub enum Unready {
     /// Nobody could be asked for keys.
     #[error("no key server of group `{0}` has an address yet; the member tries again")]
     NoKeyServers(String),
-    /// The pod has no address yet.
     #[error("the pod has no address yet; the member tries again")]
     NoAddress,
     /// A resource was changed past admission.
@@ -93,13 +94,13 @@ pub fn configuration(
     let mut clear = Vec::new();
     if is_closed(&specs) {
         for membership in memberships {
-            extend(&mut clear, &allow_clear(membership.member, surroundings));
+            extend(&mut clear, &allow_clear(&membership.member, surroundings));
         }
     }
     // The member writes the bypass lists of its groups one after the other, so that the pod's own flows are needed once.
     let mut own = Vec::new();
     for membership in memberships {
-        extend(&mut own, &presets(membership.member, surroundings));
+        extend(&mut own, &presets(&membership.member, surroundings));
     }
     let mut groups = memberships
         .iter()
@@ -208,23 +209,19 @@ fn group(
         )],
         authentication,
         clear: presets,
-        others: Some(receivers(pod, membership.receivers)),
+        others: Some(receivers(pod, &membership.receivers)),
         rekey_sources: Some(rekey_sources),
     };
-    Ok(group_config(
-        membership.group,
-        &membership.member.spec,
-        local,
-    )?)
+    let member = &membership.member.spec;
+    Ok(group_config(membership.group, member, local)?)
 }
 
 /// Where copies of multicast go: to the other members, each once, in an order that does not depend on who asks.
 fn receivers(pod: PodIdentity<'_>, all: &[IpAddr]) -> Vec<IpAddr> {
-    let mut others = all.to_vec();
-    others.retain(|address| !pod.addresses.contains(address));
-    others.sort_unstable();
-    others.dedup();
-    others
+    let others = all
+        .iter()
+        .filter(|address| !pod.addresses.contains(address));
+    distinct(others.copied())
 }
 
 /// Addresses of key servers in the order they are tried: the GroupMember's, else the group's, the others by ordinal;
@@ -269,7 +266,7 @@ fn key_servers(
         .map(|address| SocketAddr::new(address, port))
         .collect();
     let shared = service_port(port, membership.member.spec.nat_traversal);
-    let register = reachable(membership.register).map(|address| SocketAddr::new(address, shared));
+    let register = reachable(&membership.register).map(|address| SocketAddr::new(address, shared));
     found.truncate(MOST_KEY_SERVERS - usize::from(register.is_some()));
     found.extend(register);
     if found.is_empty() && membership.group.spec.external_key_servers.is_none() {

@@ -4,6 +4,8 @@ use std::str::FromStr;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, MulticastDelivery};
 
+use crate::lists::first_few;
+
 /// A version `MAJOR.MINOR.PATCH`. What follows a `-` or `+` does not count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version(u64, u64, u64);
@@ -48,20 +50,16 @@ pub fn ahead<'a>(
         .into_iter()
         .filter_map(read)
         .min_by_key(|(version, _)| *version)?;
-    let newer: Vec<String> = members
+    let newer = members
         .into_iter()
         .filter_map(read)
         .filter(|(version, _)| *version > oldest)
-        .map(|(_, member)| format!("`{}` ({})", member.name, member.version))
-        .collect();
-    (!newer.is_empty()).then(|| {
-        format!(
-            "newer than key server `{}` ({}): {}; upgrade the key servers first, or a rekey may fail",
-            server.name,
-            server.version,
-            first_few(&newer)
-        )
-    })
+        .map(|(_, member)| format!("`{}` ({})", member.name, member.version));
+    let newer = first_few(newer)?;
+    Some(format!(
+        "newer than key server `{}` ({}): {newer}; upgrade the key servers first, or a rekey may fail",
+        server.name, server.version
+    ))
 }
 
 /// Members that are too old for something that is asked of them, in words. A member that told no version says nothing.
@@ -74,22 +72,18 @@ pub fn too_old<'a>(
         .iter()
         .filter(|floor| (floor.asked)(group, member))
         .max_by_key(|floor| floor.version)?;
-    let behind: Vec<String> = members
+    let behind = members
         .into_iter()
         .filter(|told| {
             let version = told.version.parse::<Version>();
             version.is_ok_and(|version| version < needed.version)
         })
-        .map(|told| format!("`{}` ({})", told.name, told.version))
-        .collect();
+        .map(|told| format!("`{}` ({})", told.name, told.version));
+    let (feature, behind) = (needed.feature, first_few(behind)?);
     let Version(major, minor, patch) = needed.version;
-    (!behind.is_empty()).then(|| {
-        format!(
-            "`{}` needs members of version {major}.{minor}.{patch}: {}; restart them",
-            needed.feature,
-            first_few(&behind)
-        )
-    })
+    Some(format!(
+        "`{feature}` needs members of version {major}.{minor}.{patch}: {behind}; restart them"
+    ))
 }
 
 /// What needs a member of some version. What a later version brings is added here.
@@ -111,16 +105,6 @@ const FLOORS: [Floor; 2] = [
         asked: |_, member| member.spec.direction == MemberDirection::InboundOptional,
     },
 ];
-
-/// At most ten of them.
-pub(crate) fn first_few(names: &[String]) -> String {
-    const MOST: usize = 10;
-    let shown: Vec<&str> = names.iter().take(MOST).map(String::as_str).collect();
-    match names.len().checked_sub(MOST).filter(|more| *more > 0) {
-        Some(more) => format!("{} and {more} more", shown.join(", ")),
-        None => shown.join(", "),
-    }
-}
 
 #[cfg(test)]
 mod tests {

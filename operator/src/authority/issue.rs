@@ -7,6 +7,8 @@ use rcgen::{
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
     date_time_ymd,
 };
+use runtime::pem;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use zeroize::Zeroizing;
 
 /// Life of an authority: ten years.
@@ -106,24 +108,30 @@ impl Authority {
         life: Duration,
         now: Duration,
     ) -> Result<Issued, IssueError> {
-        let mut parameters = parameters(
-            &subject.common_name,
-            Some(&subject.unit),
-            now,
-            life.as_secs(),
-        );
-        for name in &subject.dns_names {
-            parameters
-                .subject_alt_names
-                .push(SanType::DnsName(name.as_str().try_into()?));
-        }
-        end_entity(&mut parameters, purpose);
+        let parameters = end_entity(subject, purpose, life, now)?;
         let key = KeyPair::generate()?;
         let certificate = parameters.signed_by(&key, &self.issuer)?;
         Ok(Issued {
             certificate: certificate.pem(),
             key: Zeroizing::new(key.serialize_pem()),
         })
+    }
+
+    /// A certificate of the operator itself, from now on, with its key, as TLS takes them.
+    pub fn certify_operator(
+        &self,
+        dns_names: Vec<String>,
+        purpose: Purpose,
+        life: Duration,
+    ) -> anyhow::Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)> {
+        let subject = Subject {
+            common_name: "getvpn-operator".to_owned(),
+            unit: "operator".to_owned(),
+            dns_names,
+        };
+        let issued = self.issue(&subject, purpose, life, runtime::clock::since_epoch())?;
+        let chain = pem::certificates(issued.certificate.as_bytes(), "tls.crt")?;
+        Ok((chain, pem::private_key(issued.key.as_bytes(), "tls.key")?))
     }
 
     /// Signs a request (PKCS#10, PEM) that asks for the DNS name `identity` and nothing else. Of the request only the
@@ -147,14 +155,14 @@ impl Authority {
                 asked: format!("{} others", asked.len()),
             });
         }
-        let mut parameters = parameters(identity, Some(unit), now, life.as_secs());
-        parameters
-            .subject_alt_names
-            .push(SanType::DnsName(identity.try_into()?));
-        end_entity(&mut parameters, Purpose::Peer);
-        Ok(parameters
-            .signed_by(&request.public_key, &self.issuer)?
-            .pem())
+        let subject = Subject {
+            common_name: identity.to_owned(),
+            unit: unit.to_owned(),
+            dns_names: vec![identity.to_owned()],
+        };
+        let parameters = end_entity(&subject, Purpose::Peer, life, now)?;
+        let certificate = parameters.signed_by(&request.public_key, &self.issuer)?;
+        Ok(certificate.pem())
     }
 }
 
@@ -191,7 +199,18 @@ fn parameters(
     parameters
 }
 
-fn end_entity(parameters: &mut CertificateParams, purpose: Purpose) {
+fn end_entity(
+    subject: &Subject,
+    purpose: Purpose,
+    life: Duration,
+    now: Duration,
+) -> Result<CertificateParams, IssueError> {
+    let unit = Some(subject.unit.as_str());
+    let mut parameters = parameters(&subject.common_name, unit, now, life.as_secs());
+    for name in &subject.dns_names {
+        let name = SanType::DnsName(name.as_str().try_into()?);
+        parameters.subject_alt_names.push(name);
+    }
     parameters.use_authority_key_identifier_extension = true;
     parameters.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     parameters.extended_key_usages = match purpose {
@@ -202,6 +221,7 @@ fn end_entity(parameters: &mut CertificateParams, purpose: Purpose) {
         Purpose::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
         Purpose::Server => vec![ExtendedKeyUsagePurpose::ServerAuth],
     };
+    Ok(parameters)
 }
 
 #[cfg(test)]

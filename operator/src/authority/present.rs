@@ -2,7 +2,7 @@
 
 use operator_core::key_server::certificates::Present;
 use runtime::pem;
-use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
+use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 /// The facts about the first certificate in `pem`; none when it cannot be read. `authority` is the certificate, in PEM, of
@@ -34,19 +34,14 @@ fn names_key_of(certificate: &X509Certificate<'_>, authority: &str) -> bool {
     let Some(Ok((_, authority))) = found.first().map(|der| X509Certificate::from_der(der)) else {
         return false;
     };
-    let mut named = certificate
-        .extensions()
-        .iter()
-        .map(X509Extension::parsed_extension);
-    let issuer = named.find_map(|extension| match extension {
+    let mut named = certificate.extensions().iter();
+    let issuer = named.find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::AuthorityKeyIdentifier(issuer) => issuer.key_identifier.as_ref(),
         _ => None,
     });
-    let mut own = authority
-        .extensions()
-        .iter()
-        .map(X509Extension::parsed_extension);
     issuer.is_some_and(|issuer| {
-        own.any(|extension| *extension == ParsedExtension::SubjectKeyIdentifier(issuer.clone()))
+        let named = ParsedExtension::SubjectKeyIdentifier(issuer.clone());
+        let mut own = authority.extensions().iter();
+        own.any(|extension| *extension.parsed_extension() == named)
     })
 }

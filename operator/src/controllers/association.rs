@@ -8,10 +8,10 @@ use kube::ResourceExt;
 use kube::runtime::controller::Action;
 use operator_core::association::{self, Outcome};
 
-use super::worker::{Worker, now};
+use super::worker::Worker;
 use crate::back_off::about;
 use crate::error::Error;
-use crate::status;
+use crate::status::{self, now};
 
 /// How often it is looked whether the status is what it should be. It may have been left alone because the watch still
 /// showed an earlier one.
@@ -29,53 +29,30 @@ pub(super) async fn reconcile(
     let judged = context.judgements.within(&context.stores, &own);
     let findings = judged.borrow_dependent();
     let judgement = &findings.judgement;
-    let refused = judgement
-        .rejections()
-        .find(|rejection| rejection.kind == "SecurityAssociation" && rejection.name == name);
+    let refused = judgement.rejection("SecurityAssociation", &name);
     let group = object.spec.group_ref.name.as_str();
-    let mut groups = judgement.groups.iter();
-    let judged = groups.find(|judged| judged.group.metadata.name.as_deref() == Some(group));
-    let outcome = if let Some(rejection) = refused {
-        Outcome::Rejected(rejection)
-    } else {
-        match judged.map(|judged| &judged.outcome) {
-            Some(Ok(validated)) => match findings.policies.get(group) {
-                Some(Ok(policy)) => {
-                    let warnings = validated.warnings.iter();
-                    Outcome::Accepted {
-                        policy,
-                        warnings: warnings
-                            .filter(|(warned, _)| *warned == name)
-                            .map(|(_, message)| message.clone())
-                            .collect(),
-                    }
-                }
-                Some(Err(error)) => {
-                    tracing::warn!(namespace = own, name, %error, "cannot build a policy");
-                    return Ok(Action::await_change());
-                }
-                None => return Ok(Action::await_change()),
-            },
-            Some(Err(rejections)) => match rejections.first() {
-                Some(rejection) => Outcome::GroupNotServed(rejection),
-                None => return Ok(Action::await_change()),
-            },
-            // The watches do not show it yet; its own event follows.
-            None => return Ok(Action::await_change()),
+    let judged = judgement.find(group).map(|judged| &judged.outcome);
+    let outcome = match (refused, judged, findings.policies.get(group)) {
+        (Some(rejection), ..) => Outcome::Rejected(rejection),
+        (_, Some(Ok(validated)), Some(Ok(policy))) => {
+            let own = validated.warnings.iter().filter(|(of, _)| *of == name);
+            let warnings = own.map(|(_, message)| message.clone()).collect();
+            Outcome::Accepted { policy, warnings }
         }
+        (_, Some(Ok(_)), Some(Err(error))) => {
+            tracing::warn!(namespace = own, name, %error, "cannot build a policy");
+            return Ok(Action::await_change());
+        }
+        (_, Some(Err(rejections)), _) if !rejections.is_empty() => {
+            Outcome::GroupNotServed(&rejections[0])
+        }
+        // The watches do not show it yet; its own event follows.
+        _ => return Ok(Action::await_change()),
     };
+    let before = object.status.as_ref();
     let status = association::status(&object, &outcome, &now());
-    let written = status::write(
-        &worker.context.client,
-        &worker.context.metrics,
-        &*object,
-        object.status.as_ref(),
-        &status,
-        "SecurityAssociation",
-    )
-    .await?;
-    if written {
-        let notice = association::notice(object.status.as_ref(), &status);
+    if status::write(context, &*object, before, &status, "SecurityAssociation").await? {
+        let notice = association::notice(before, &status);
         worker.emit(&*object, notice).await;
     }
     Ok(Action::requeue(about(PERIOD)))

@@ -29,14 +29,14 @@ use operator_core::namespace::JudgedGroup;
 use operator_core::selection::{Selectors, pod_selectors};
 use operator_core::{labels, policy};
 
-use super::worker::{Memory, Worker, now, paused};
+use super::worker::{Memory, Worker};
 use crate::back_off::about;
 use crate::ca_bundle;
 use crate::error::Error;
 use crate::fetch::Namespace;
 use crate::judged::Findings;
 use crate::observations::Rows;
-use crate::reports::PodKey;
+use crate::status::{self, now};
 use key_server_set::{Fault, SetState};
 use program::Programmed;
 
@@ -83,7 +83,7 @@ async fn apply(group: &GetVpnGroup, worker: &Worker) -> Result<Action, Error> {
         worker,
         own: &own,
         name: &name,
-        paused: paused(group),
+        paused: labels::annotation(&group.metadata, labels::RECONCILE) == Some(labels::PAUSED),
         refusals: Vec::new(),
         failure: None,
         retried: None,
@@ -113,9 +113,7 @@ impl Reconciliation<'_> {
         let stores = &self.worker.context.stores;
         let namespace = self.worker.context.judgements.within(stores, self.own);
         let (all, findings) = (namespace.borrow_owner(), namespace.borrow_dependent());
-        let mut groups = findings.judgement.groups.iter();
-        let of_this = |it: &&JudgedGroup<'_>| it.group.metadata.name.as_deref() == Some(self.name);
-        let Some(judged) = groups.find(of_this) else {
+        let Some(judged) = findings.judgement.find(self.name) else {
             // The watch does not show it yet; its own event follows.
             return Ok(Action::requeue(SOON));
         };
@@ -126,11 +124,8 @@ impl Reconciliation<'_> {
         let programmed = self.push_policy(judged, policy, &mut set, memory).await;
         let members = &findings.catalog.members;
         let members = self.count_members(members, programmed.rows.as_deref(), memory);
-        if self
-            .worker
-            .observations
-            .put(self.own, self.name, programmed.rows.clone())
-        {
+        let observations = &self.worker.observations;
+        if observations.put(self.own, self.name, programmed.rows.clone()) {
             for member in &judged.members {
                 let members = &self.worker.queues.members;
                 members.push(self.own, &member.name_any());
@@ -272,13 +267,9 @@ impl Reconciliation<'_> {
         pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
     ) -> Result<(), Error> {
         let group = self.group;
-        let (rejections, warnings) = match &judged.outcome {
-            Ok(validated) => (
-                validated.rejections.as_slice(),
-                validated.warnings.as_slice(),
-            ),
-            Err(_) => (&[][..], &[][..]),
-        };
+        let validated = judged.outcome.as_ref().ok();
+        let rejections = validated.map_or(&[][..], |validated| &validated.rejections);
+        let warnings = validated.into_iter().flat_map(|it| &it.warnings);
         let remarks = set.remarks.iter().filter(|(object, _)| object == self.name);
         let warnings: Vec<_> = remarks.chain(warnings).cloned().collect();
         let host = judged.host.and_then(|host| {
@@ -315,10 +306,7 @@ impl Reconciliation<'_> {
         let status = group_status::status(&facts);
         let context = &self.worker.context;
         let before = group.status.as_ref();
-        let (client, metrics) = (&context.client, &context.metrics);
-        let written =
-            crate::status::write(client, metrics, group, before, &status, "GetVpnGroup").await?;
-        if written {
+        if status::write(context, group, before, &status, "GetVpnGroup").await? {
             let before = before.cloned().unwrap_or_default();
             self.worker.emit(group, notices(&before, &status)).await;
         }
@@ -353,11 +341,6 @@ impl Reconciliation<'_> {
             let Some(view) = MemberPod::new(&pod) else {
                 continue;
             };
-            let key = PodKey {
-                namespace: own.to_owned(),
-                name: view.name.clone(),
-                uid: view.uid.clone(),
-            };
             let identity = identity(&view.name);
             pods.insert(view.name.clone());
             let listed = rows.map(|rows| rows.contains_key(&identity));
@@ -365,7 +348,7 @@ impl Reconciliation<'_> {
             counted.count(
                 &view,
                 view.is_registered(listed),
-                worker.context.reports.get(&key),
+                worker.context.reports.of_pod(own, &view),
                 &worker.context.arguments.sidecar_image,
                 &now,
             );

@@ -16,18 +16,18 @@ use operator_core::group_member::gateway;
 use operator_core::group_member::pods::{MemberPod, is_concerned, outsiders, without_sidecar};
 use operator_core::group_member::selector;
 use operator_core::group_member::status::{Facts, PODS_STARTING, REGISTERED, status_with};
-use operator_core::injection::{Allowed, Circumstances, allowed};
+use operator_core::injection::{Circumstances, admits_pods, allowed};
 use operator_core::labels;
-use operator_core::selection::Selectors;
-use operator_core::selection::belongs;
+use operator_core::selection::{Selectors, belongs};
 
-use super::worker::{Worker, now};
+use super::worker::Worker;
 use crate::back_off::about;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::Error;
 use crate::node_agents::running_pods::{is_on_node, join};
-use crate::reports::PodKey;
+use crate::shared::lock;
+use crate::status::{self, now};
 use crate::unmarked::Pods;
 
 /// How often it is looked whether reports grew old.
@@ -46,12 +46,11 @@ pub(super) async fn reconcile(
         return Ok(Action::await_change());
     }
     let (own, name) = (object.namespace().unwrap_or_default(), object.name_any());
-    let stores = &worker.context.stores;
-    let judged = worker.context.judgements.within(stores, &own);
+    let context = &worker.context;
+    let stores = &context.stores;
+    let judged = context.judgements.within(stores, &own);
     let findings = judged.borrow_dependent();
-    let mut rejections = findings.judgement.rejections();
-    let rejection =
-        rejections.find(|rejection| rejection.kind == "GroupMember" && rejection.name == name);
+    let rejection = findings.judgement.rejection("GroupMember", &name);
     let group = &object.spec.group_ref.name;
     let group_object = stores.groups.get(&own, group);
     let group_object = group_object.filter(|it| it.metadata.deletion_timestamp.is_none());
@@ -74,41 +73,26 @@ pub(super) async fn reconcile(
         policy.and_then(|policy| coverage::finding(policy.as_ref().ok()?, &object, &places));
     let reports: BTreeMap<_, _> = pods
         .iter()
-        .filter_map(|pod| {
-            let key = PodKey {
-                namespace: own.clone(),
-                name: pod.name.clone(),
-                uid: pod.uid.clone(),
-            };
-            let report = worker.context.reports.get(&key)?;
-            Some((pod.uid.clone(), report))
-        })
+        .filter_map(|pod| Some((pod.uid.clone(), context.reports.of_pod(&own, pod)?)))
         .collect();
     let unmarked = match &object.spec.pod_selector {
-        Some(_) => Some(
-            worker
-                .context
-                .unmarked
-                .within(&worker.context.client, &own)
-                .await?,
-        ),
+        Some(_) => Some(context.unmarked.within(&context.client, &own).await?),
         None => None,
     };
     let mut without_sidecar = unmarked.as_ref().map_or_else(Vec::new, |there| {
         without_sidecar(&there.alive, &name, members)
     });
-    let injection = injection(&worker.context, members, &object, &pods);
+    let injection = injection(context, members, &object, &pods);
     // Not before there are keys to be had: a member that starts holds the traffic of its pod back.
     let is_served =
         rejection.is_none() && registered.is_some() && policy.is_some_and(Result::is_ok);
-    if is_on_node(&object) && is_served && injection.admits_pods() {
+    if is_on_node(&object) && is_served && admits_pods(&injection) {
         let waiting = without_sidecar;
-        without_sidecar = join(&worker.context, &findings.catalog, &own, waiting).await?;
+        without_sidecar = join(context, &findings.catalog, &own, waiting).await?;
     }
     let mut noticed: Vec<Finding> = in_clear.into_iter().collect();
-    let certified = object
-        .uid()
-        .is_some_and(|uid| worker.context.gateways.contains(&uid));
+    let uid = object.uid();
+    let certified = uid.is_some_and(|uid| lock(&context.gateways).contains(&uid));
     noticed.extend(gateway::finding(&object, certified, !pods.is_empty()));
     if let Some(there) = &unmarked
         && pods.is_empty()
@@ -126,21 +110,13 @@ pub(super) async fn reconcile(
         without_sidecar: &without_sidecar,
         registered: registered.as_deref(),
         reports: &reports,
-        sidecar_image: &worker.context.arguments.sidecar_image,
+        sidecar_image: &context.arguments.sidecar_image,
         injection,
     };
     let status = status_with(&facts, noticed);
-    let written = crate::status::write(
-        &worker.context.client,
-        &worker.context.metrics,
-        &*object,
-        object.status.as_ref(),
-        &status,
-        "GroupMember",
-    )
-    .await?;
-    if written {
-        let before = object.status.clone().unwrap_or_default();
+    let before = object.status.as_ref();
+    if status::write(context, &*object, before, &status, "GroupMember").await? {
+        let before = before.cloned().unwrap_or_default();
         worker.emit(&*object, notices(&before, &status)).await;
     }
     let starting =
@@ -156,10 +132,7 @@ fn neighbours(member: &GroupMember, there: &Pods, marked: &[Arc<Pod>]) -> Vec<Ob
     };
     let marked = marked.iter().map(|pod| &pod.metadata);
     let all = there.alive.iter().chain(&there.ended).chain(marked);
-    let none = BTreeMap::new();
-    let fits = |pod: &&ObjectMeta| {
-        labels::fit(pod.labels.as_ref().unwrap_or(&none), &selector.match_labels)
-    };
+    let fits = |pod: &&ObjectMeta| labels::fit(labels::of(pod), &selector.match_labels);
     match all.clone().find(fits) {
         Some(pod) => vec![pod.clone()],
         None => all.take(MOST_NEIGHBOURS).cloned().collect(),
@@ -172,7 +145,7 @@ fn injection(
     members: &Selectors<'_>,
     member: &GroupMember,
     pods: &[MemberPod],
-) -> Allowed {
+) -> Finding {
     let (own, name) = (member.namespace().unwrap_or_default(), member.name_any());
     let in_namespace = context.stores.pods.within(&own);
     let host_network = outsiders(in_namespace.iter().map(Arc::as_ref), &name, members);

@@ -9,26 +9,24 @@ mod queue;
 mod triggers;
 mod worker;
 
-use std::collections::hash_map::DefaultHasher;
-use std::fmt::Debug;
-use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use kube::Resource;
 use kube::runtime::controller::{Action, Config, applier};
 use kube::runtime::reflector::Store;
 use runtime::shutdown::Shutdown;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::api::Kind;
 use crate::back_off::about;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::Error;
 use crate::metrics::{KindLabel, OutcomeLabel};
 use crate::serving::Serving;
+use crate::store;
 use crate::{ca_bundle, certificate_requests, node_agents};
 use queue::Queues;
 use worker::Worker;
@@ -131,7 +129,7 @@ pub fn start(context: &Context, serving: &Serving, shutdown: &Shutdown) -> Actin
 }
 
 /// Works on the objects of one store as they are queued, until the shutdown.
-async fn control<K, F>(
+async fn control<K: Kind, F>(
     kind: &'static str,
     store: Store<K>,
     receive: queue::Receive<K>,
@@ -139,17 +137,13 @@ async fn control<K, F>(
     mut shutdown: Shutdown,
     reconcile: fn(Arc<K>, Arc<Worker>) -> F,
 ) where
-    K: Resource<DynamicType = ()> + Clone + Debug + Send + Sync + 'static,
     F: Future<Output = Result<Action, Error>> + Send + 'static,
 {
     // Objects of other scopes are not in this store: they are another controller's.
     let known = store.clone();
     let queue = receive
         .take_until(async move { shutdown.wait().await })
-        .filter(move |reference| {
-            let here = known.get(reference).is_some();
-            async move { here }
-        })
+        .filter(move |reference| std::future::ready(known.get(reference).is_some()))
         .map(Ok::<_, std::convert::Infallible>);
     let config = Config::default()
         .debounce(DEBOUNCE)
@@ -164,7 +158,7 @@ async fn control<K, F>(
             let result = if known || meta.deletion_timestamp.is_some() {
                 reconcile(object.clone(), worker.clone()).await
             } else {
-                Err(Error::Forbidden(namespace))
+                Err(Error::Forbidden(namespace.clone()))
             };
             let metrics = &worker.context.metrics;
             metrics
@@ -183,12 +177,8 @@ async fn control<K, F>(
                 .get_or_create(&OutcomeLabel { kind, outcome })
                 .inc();
             runtime::traces::record("reconcile", begun, |span| {
-                let meta = object.meta();
                 span.set("getvpn.kind", kind);
-                span.set(
-                    "k8s.namespace.name",
-                    meta.namespace.clone().unwrap_or_default(),
-                );
+                span.set("k8s.namespace.name", namespace);
                 span.set("getvpn.name", meta.name.clone().unwrap_or_default());
                 span.set("getvpn.outcome", outcome);
                 if let Err(error) = &result {
@@ -227,12 +217,8 @@ fn pause(error: &Error, back_off: Duration) -> Duration {
 }
 
 /// Names an object among all kinds.
-fn key<K: Resource<DynamicType = ()>>(kind: &str, object: &K) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    kind.hash(&mut hasher);
-    object.meta().namespace.hash(&mut hasher);
-    object.meta().name.hash(&mut hasher);
-    hasher.finish()
+fn key(kind: &str, object: &impl Kind) -> u64 {
+    store::hash((kind, &object.meta().namespace, &object.meta().name))
 }
 
 /// An error with its causes, in one line.

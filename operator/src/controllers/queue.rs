@@ -2,16 +2,18 @@
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use futures::Stream;
+use kube::ResourceExt;
 use kube::runtime::reflector::ObjectRef;
-use kube::{Resource, ResourceExt};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
+use crate::api::Kind;
+use crate::shared::lock;
 use crate::stores::Stores;
 
 /// The receiving end of a queue.
@@ -19,11 +21,11 @@ pub(super) type Receive<K> = Pin<Box<dyn Stream<Item = ObjectRef<K>> + Send>>;
 
 /// References to objects of one kind. Every receiver gets every reference; repeats are joined by whoever works on them,
 /// so a queue grows no longer than the number of objects that are touched at once.
-pub(super) struct Queue<K: Resource<DynamicType = ()> + 'static> {
+pub(super) struct Queue<K: Kind> {
     senders: Mutex<Vec<UnboundedSender<ObjectRef<K>>>>,
 }
 
-impl<K: Resource<DynamicType = ()> + 'static> Default for Queue<K> {
+impl<K: Kind> Default for Queue<K> {
     fn default() -> Self {
         Self {
             senders: Mutex::default(),
@@ -31,21 +33,25 @@ impl<K: Resource<DynamicType = ()> + 'static> Default for Queue<K> {
     }
 }
 
-impl<K: Resource<DynamicType = ()> + 'static> Queue<K> {
+impl<K: Kind> Queue<K> {
     /// Asks for work on an object.
     pub(super) fn push(&self, namespace: &str, name: &str) {
         let reference = ObjectRef::new(name).within(namespace);
-        let mut senders = self.senders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut senders = lock(&self.senders);
         senders.retain(|sender| sender.send(reference.clone()).is_ok());
+    }
+
+    /// Asks for work on these objects.
+    pub(super) fn push_all(&self, objects: impl IntoIterator<Item = Arc<K>>) {
+        for object in objects {
+            self.push(&object.namespace().unwrap_or_default(), &object.name_any());
+        }
     }
 
     /// A new receiving end.
     pub(super) fn receive(&self) -> Receive<K> {
         let (sender, receiver) = unbounded_channel();
-        self.senders
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(sender);
+        lock(&self.senders).push(sender);
         Box::pin(futures::stream::unfold(
             receiver,
             |mut receiver| async move { receiver.recv().await.map(|reference| (reference, receiver)) },
@@ -66,8 +72,7 @@ pub(super) struct Census {
 impl Census {
     /// Asks for the members of a group to be counted.
     pub(super) fn call(&self, namespace: &str, group: &str) {
-        self.groups()
-            .insert((namespace.to_owned(), group.to_owned()));
+        lock(&self.groups).insert((namespace.to_owned(), group.to_owned()));
         self.called.notify_one();
     }
 
@@ -75,11 +80,7 @@ impl Census {
     async fn next(&self) -> BTreeSet<(String, String)> {
         self.called.notified().await;
         tokio::time::sleep(GATHERED).await;
-        std::mem::take(&mut *self.groups())
-    }
-
-    fn groups(&self) -> MutexGuard<'_, BTreeSet<(String, String)>> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut *lock(&self.groups))
     }
 }
 
@@ -104,20 +105,9 @@ impl Queues {
 
     /// Asks for work on every object.
     pub(super) fn everything(&self, stores: &Stores) {
-        for group in stores.groups.all() {
-            self.groups
-                .push(&group.namespace().unwrap_or_default(), &group.name_any());
-        }
-        for association in stores.associations.all() {
-            self.associations.push(
-                &association.namespace().unwrap_or_default(),
-                &association.name_any(),
-            );
-        }
-        for member in stores.members.all() {
-            self.members
-                .push(&member.namespace().unwrap_or_default(), &member.name_any());
-        }
+        self.groups.push_all(stores.groups.all());
+        self.associations.push_all(stores.associations.all());
+        self.members.push_all(stores.members.all());
     }
 }
 

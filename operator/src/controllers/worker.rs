@@ -1,27 +1,24 @@
 //! What the controllers share, and what they remember of each group.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use crds::v1alpha1::EvictedStatus;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube::{Resource, ResourceExt};
-use operator_core::conditions::time_from_millis;
 use operator_core::events::Notice;
 use operator_core::key_server::admission::Admission;
 use operator_core::key_server::inputs::Defaults;
-use operator_core::labels;
 
 use super::queue::Queues;
+use crate::api::Kind;
 use crate::apply::Applier;
 use crate::back_off::BackOff;
 use crate::context::Context;
-use crate::events::Events;
 use crate::key_servers::KeyServers;
 use crate::messages;
 use crate::observations::Observations;
 use crate::secrets::Secrets;
+use crate::shared::lock;
 
 /// What the controllers share.
 pub(super) struct Worker {
@@ -29,7 +26,6 @@ pub(super) struct Worker {
     pub(super) queues: Arc<Queues>,
     pub(super) back_off: BackOff,
     pub(super) applier: Applier,
-    pub(super) events: Events,
     pub(super) secrets: Secrets,
     pub(super) key_servers: KeyServers,
     pub(super) observations: Observations,
@@ -73,7 +69,6 @@ impl Worker {
         Self {
             queues,
             back_off: BackOff::default(),
-            events: context.events.clone(),
             secrets: Secrets::new(
                 context.client.clone(),
                 applier.clone(),
@@ -97,25 +92,19 @@ impl Worker {
     }
 
     /// Writes Events on `object`.
-    pub(super) async fn emit<K: Resource<DynamicType = ()>>(
-        &self,
-        object: &K,
-        notices: impl IntoIterator<Item = Notice>,
-    ) {
-        for Notice {
-            reason,
-            action,
-            note,
-        } in notices
-        {
-            let message = messages::of(reason);
-            self.events.emit(object, message, action, &note).await;
+    pub(super) async fn emit(&self, object: &impl Kind, notices: impl IntoIterator<Item = Notice>) {
+        let events = &self.context.events;
+        for notice in notices {
+            let message = messages::of(notice.reason);
+            events
+                .emit(object, message, notice.action, &notice.note)
+                .await;
         }
     }
 
     /// What is remembered of a group; nothing of an earlier one of its name.
     pub(super) fn memory(&self, namespace: &str, group: &str, uid: &str) -> Memory {
-        let memories = self.memories.lock().unwrap_or_else(PoisonError::into_inner);
+        let memories = lock(&self.memories);
         let known = memories.get(&(namespace.to_owned(), group.to_owned()));
         match known {
             Some(memory) if memory.uid == uid => memory.clone(),
@@ -127,31 +116,10 @@ impl Worker {
     }
 
     pub(super) fn remember(&self, namespace: &str, group: &str, memory: Memory) {
-        self.memories
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert((namespace.to_owned(), group.to_owned()), memory);
+        lock(&self.memories).insert((namespace.to_owned(), group.to_owned()), memory);
     }
 
     pub(super) fn forget(&self, namespace: &str, group: &str) {
-        self.memories
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&(namespace.to_owned(), group.to_owned()));
+        lock(&self.memories).remove(&(namespace.to_owned(), group.to_owned()));
     }
-}
-
-/// The time of day, for status.
-pub(super) fn now() -> Time {
-    let milliseconds = u64::try_from(runtime::clock::since_epoch().as_millis()).unwrap_or(0);
-    time_from_millis(milliseconds).unwrap_or_else(|| Time(Default::default()))
-}
-
-/// Whether the operator was told to leave an object alone.
-pub(super) fn paused<K: Resource>(object: &K) -> bool {
-    object
-        .annotations()
-        .get(labels::RECONCILE)
-        .map(String::as_str)
-        == Some(labels::PAUSED)
 }

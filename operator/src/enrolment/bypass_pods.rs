@@ -4,21 +4,21 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::watcher;
 use kube::{Client, ResourceExt};
 use operator_core::bypass_pods::{Labels, Question, questions};
-use operator_core::group_member::pods::has_ended;
+use operator_core::group_member::pods::{addresses, has_ended};
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 
-use super::changes::{Changes, Pods, TOGETHER};
-use super::member_config::addresses;
+use super::changes::{Changes, TOGETHER, pod_changes};
 use crate::context::Context;
+use crate::shared::lock;
 use crate::store::{self, Objects};
 
 /// The label that every namespace has, with its name.
@@ -48,7 +48,7 @@ impl BypassPods {
     /// yet.
     pub(super) fn ends(&self, context: &Context, member: &GroupMember) -> Option<Vec<Vec<IpAddr>>> {
         let namespaces = namespaces(context)?;
-        let watches = self.watches();
+        let watches = lock(&self.0);
         let own = member.namespace().unwrap_or_default();
         let flows = member.spec.bypass_pods.iter();
         let ends = flows.map(|flow| {
@@ -66,10 +66,6 @@ impl BypassPods {
         ends.collect()
     }
 
-    fn watches(&self) -> MutexGuard<'_, HashMap<Question, Watch>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Has one watch for each question, and no others.
     fn ask(
         &self,
@@ -77,11 +73,11 @@ impl BypassPods {
         client: &Client,
         changes: &Changes,
     ) {
-        let mut watches = self.watches();
+        let mut watches = lock(&self.0);
         watches.retain(|question, _| wanted.contains_key(question));
         for (question, namespaces) in wanted {
             match watches.get(&question) {
-                Some(watch) => *locked(&watch.askers) = namespaces,
+                Some(watch) => *lock(&watch.askers) = namespaces,
                 None => {
                     let watch = Watch::start(&question, namespaces, client, changes);
                     watches.insert(question, watch);
@@ -112,19 +108,15 @@ impl Watch {
     }
 }
 
-fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Wakes the members of `askers` when the pods are known, and when they changed.
 async fn tell(pods: Objects<Pod>, askers: Arc<Mutex<BTreeSet<String>>>, changes: Changes) {
-    let (mut touched, mut known) = (pods.touched(), Pods::default());
+    let (mut touched, mut changed) = (pods.touched(), pod_changes());
     pods.ready().await;
     loop {
-        for namespace in locked(&askers).iter() {
+        for namespace in lock(&askers).iter() {
             changes.touch(Some(namespace));
         }
-        store::news(&mut touched, |touch| known.changed(touch)).await;
+        store::news(&mut touched, &mut changed).await;
     }
 }
 
@@ -189,15 +181,9 @@ pub(super) fn namespaces(context: &Context) -> Option<Vec<(String, Labels)>> {
         let labels = |name: &String| Labels::from([(NAME.to_owned(), name.clone())]);
         return Some(names.map(|name| (name.clone(), labels(name))).collect());
     };
-    let named = |namespace: &Arc<_>| {
-        let namespace: &kube::core::PartialObjectMeta<_> = namespace;
-        let labels = namespace.metadata.labels.clone().unwrap_or_default();
-        (namespace.name_any(), labels)
-    };
-    let all = namespaces.all();
-    namespaces
-        .answered()
-        .then(|| all.iter().map(named).collect())
+    let all = namespaces.all().into_iter();
+    let named = all.map(|namespace| (namespace.name_any(), namespace.labels().clone()));
+    namespaces.answered().then(|| named.collect())
 }
 
 fn borrowed(namespaces: &[(String, Labels)]) -> impl Iterator<Item = (&str, &Labels)> {

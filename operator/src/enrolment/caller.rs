@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use crds::enrolment::{ENFORCES_NETWORK_POLICIES, NEXT_HOPS};
 use crds::node_member::{self, FOR_POD, POD_ADDRESSES, PodName};
-use crds::pod;
+use crds::pod::TOKEN_AUDIENCE;
 use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInfo};
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus};
 use kube::api::PostParams;
@@ -17,7 +17,6 @@ use operator_core::node_context::next_hops;
 use super::tokens::{self, Judgements};
 use super::{Enrolment, Refused};
 use crate::context::Context;
-use crate::reports::PodKey;
 
 /// Claims of a bound token, as the API server tells them.
 const POD_NAME: &str = "authentication.kubernetes.io/pod-name";
@@ -27,7 +26,7 @@ const SERVICE_ACCOUNT: &str = "system:serviceaccount:";
 
 /// A pod that proved itself.
 pub(super) struct Caller {
-    pub(super) key: PodKey,
+    pub(super) key: PodName,
     /// As it is now.
     pub(super) pod: Arc<Pod>,
     /// The routers beside it, as it says itself.
@@ -44,16 +43,14 @@ impl Caller {
         let (key, pod) = match headers.get(FOR_POD) {
             Some(named) => on_node(context, &user, named, headers).await?,
             None => {
-                let key = bound_pod(&user).ok_or_else(not_bound)?;
+                let key =
+                    bound_pod(&user).ok_or_else(|| rejected("the token is not bound to a pod"))?;
                 let pod = find(context, &key).await?;
                 (key, pod)
             }
         };
-        let next_hops = headers
-            .get(NEXT_HOPS)
-            .and_then(|value| value.to_str().ok())
-            .map(next_hops)
-            .unwrap_or_default();
+        let listed = headers.get(NEXT_HOPS).and_then(|it| it.to_str().ok());
+        let next_hops = listed.map(next_hops).unwrap_or_default();
         Ok(Self {
             key,
             pod,
@@ -88,7 +85,7 @@ pub(super) async fn agent(enrolment: &Enrolment, headers: &HeaderMap) -> Result<
 
 fn no_agent() -> Refused {
     let message = "only the agent of its node may ask for a pod without a sidecar";
-    Refused::new(StatusCode::FORBIDDEN, "NotItsNode", message)
+    Refused::forbidden("NotItsNode", message)
 }
 
 /// The pod for which the agent of its node asks.
@@ -97,19 +94,10 @@ async fn on_node(
     user: &UserInfo,
     named: &HeaderValue,
     headers: &HeaderMap,
-) -> Result<(PodKey, Arc<Pod>), Refused> {
+) -> Result<(PodName, Arc<Pod>), Refused> {
     let node = node_of_agent(user, &context.arguments.namespace).ok_or_else(no_agent)?;
     let named = named.to_str().unwrap_or_default();
-    let PodName {
-        namespace,
-        name,
-        uid,
-    } = named.parse().map_err(rejected)?;
-    let key = PodKey {
-        namespace,
-        name,
-        uid,
-    };
+    let key: PodName = named.parse().map_err(rejected)?;
     let pod = find(context, &key).await?;
     let spec = pod.spec.as_ref();
     let is_its =
@@ -150,10 +138,6 @@ fn with_addresses(pod: Arc<Pod>, addresses: &str) -> Arc<Pod> {
     Arc::new(pod)
 }
 
-fn not_bound() -> Refused {
-    rejected("the token is not bound to a pod")
-}
-
 fn rejected(message: impl Into<String>) -> Refused {
     Refused::new(StatusCode::UNAUTHORIZED, "TokenRejected", message)
 }
@@ -168,7 +152,7 @@ async fn review(
     let reviews: Api<TokenReview> = Api::all(client.clone());
     let review = TokenReview {
         spec: TokenReviewSpec {
-            audiences: Some(vec![pod::TOKEN_AUDIENCE.to_owned()]),
+            audiences: Some(vec![TOKEN_AUDIENCE.to_owned()]),
             token: Some(token.to_owned()),
         },
         ..TokenReview::default()
@@ -183,43 +167,37 @@ async fn review(
             "the API server does not know this token".to_owned()
         })));
     }
-    let ours = status
-        .audiences
-        .iter()
-        .flatten()
-        .any(|audience| audience == pod::TOKEN_AUDIENCE);
-    if !ours {
-        return Err(rejected(format!(
-            "the token is not for the audience `{}`",
-            pod::TOKEN_AUDIENCE
-        )));
+    let mut audiences = status.audiences.iter().flatten();
+    if !audiences.any(|audience| audience == TOKEN_AUDIENCE) {
+        let message = format!("the token is not for the audience `{TOKEN_AUDIENCE}`");
+        return Err(rejected(message));
     }
     Ok(status.user.unwrap_or_default())
 }
 
-fn bound_pod(user: &UserInfo) -> Option<PodKey> {
+fn bound_pod(user: &UserInfo) -> Option<PodName> {
     let claim = |name: &str| user.extra.as_ref()?.get(name)?.first().cloned();
     let account = user.username.as_ref()?.strip_prefix(SERVICE_ACCOUNT)?;
-    Some(PodKey {
+    Some(PodName {
         namespace: account.split_once(':')?.0.to_owned(),
         name: claim(POD_NAME)?,
         uid: claim(POD_UID)?,
     })
 }
 
-fn is(pod: &Pod, key: &PodKey) -> bool {
+fn is(pod: &Pod, key: &PodName) -> bool {
     pod.metadata.uid.as_ref() == Some(&key.uid)
 }
 
 /// The pod as the watch shows it, once it has an address there.
-fn watched(context: &Context, key: &PodKey) -> Option<Arc<Pod>> {
+fn watched(context: &Context, key: &PodName) -> Option<Arc<Pod>> {
     let pod = context.stores.pods.get(&key.namespace, &key.name)?;
     let has_address = pod.status.as_ref()?.pod_ip.is_some();
     (is(&pod, key) && has_address).then_some(pod)
 }
 
 /// The pod as the watch shows it, or as the API server does: it may be quicker than the watch.
-async fn find(context: &Context, key: &PodKey) -> Result<Arc<Pod>, Refused> {
+async fn find(context: &Context, key: &PodName) -> Result<Arc<Pod>, Refused> {
     if let Some(pod) = watched(context, key) {
         return Ok(pod);
     }
@@ -230,14 +208,11 @@ async fn find(context: &Context, key: &PodKey) -> Result<Arc<Pod>, Refused> {
         .map_err(|error| Refused::not_ready(format!("the pod cannot be read: {error}")))?;
     match found {
         Some(pod) if is(&pod, key) => Ok(Arc::new(pod)),
-        _ => Err(Refused::new(
-            StatusCode::FORBIDDEN,
-            "PodGone",
-            format!(
-                "the pod {}/{} of this token is gone",
-                key.namespace, key.name
-            ),
-        )),
+        _ => {
+            let (namespace, name) = (&key.namespace, &key.name);
+            let message = format!("the pod {namespace}/{name} of this token is gone");
+            Err(Refused::forbidden("PodGone", message))
+        }
     }
 }
 
@@ -274,7 +249,7 @@ mod tests {
         let found = bound_pod(&user("system:serviceaccount:shop:default", &claims));
         assert_eq!(
             found,
-            Some(PodKey {
+            Some(PodName {
                 namespace: "shop".to_owned(),
                 name: "web-0".to_owned(),
                 uid: "1-2".to_owned(),
@@ -309,7 +284,7 @@ mod tests {
     #[test]
     fn a_pod_has_the_addresses_of_its_node_until_the_api_server_knows_them() {
         let pod = with_addresses(Arc::default(), "10.1.0.3,fd00::3,nonsense");
-        let addresses = super::super::member_config::addresses(&pod);
+        let addresses = operator_core::group_member::pods::addresses(&pod);
         assert_eq!(
             addresses,
             ["10.1.0.3", "fd00::3"].map(|it| it.parse::<IpAddr>().expect("one"))

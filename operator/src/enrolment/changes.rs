@@ -1,27 +1,21 @@
 //! Tells those who wait that configurations may have changed, each of what concerns its own namespace.
 
 use std::collections::HashMap;
-use std::collections::hash_map::DefaultHasher;
-use std::hash::{Hash, Hasher};
-use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use k8s_openapi::api::core::{
-    self,
-    v1::{Node, Pod},
-};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::Resource;
-use kube::core::PartialObjectMeta;
 use operator_core::group_member::pods::has_ended;
+use operator_core::labels;
 use operator_core::node_context::{place, probe_sources};
-use operator_core::services::{Candidate, Place, SERVICE_NAME};
-use tokio::sync::broadcast::{self, error::RecvError};
+use operator_core::services::{Candidate, SERVICE_NAME};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::store::{Objects, Touch};
+use crate::api::Kind;
+use crate::shared::lock;
+use crate::store::{self, Objects, Touch};
 use crate::stores::Stores;
 
 /// Many objects change together, such as the endpoints of a rollout.
@@ -72,7 +66,7 @@ impl Listener {
 
 impl Changes {
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.known)
     }
 
     /// Listens to a namespace from now on.
@@ -144,134 +138,67 @@ pub fn follow(stores: &Stores, tasks: &mut JoinSet<()>) -> Changes {
     listen(&stores.groups, &changes, tasks, |_| true);
     listen(&stores.associations, &changes, tasks, |_| true);
     listen(&stores.members, &changes, tasks, |_| true);
-    let mut pods = Pods::default();
-    listen(&stores.pods, &changes, tasks, move |touch| {
-        pods.changed(touch)
-    });
+    listen(&stores.pods, &changes, tasks, pod_changes());
     listen(&stores.services, &changes, tasks, |_| true);
     listen(&stores.slices, &changes, tasks, |_| true);
     listen(&stores.network_policies, &changes, tasks, |_| true);
     if let Some(namespaces) = &stores.namespaces {
-        tasks.spawn(follow_namespaces(namespaces.touched(), changes.clone()));
+        // NetworkPolicies look at the labels of a namespace.
+        let changes = changes.clone();
+        tasks.spawn(store::listen(namespaces.touched(), move |touch| {
+            let object = touch.as_ref().map(Touch::object);
+            changes.touch(object.and_then(|it| it.metadata.name.as_deref()));
+        }));
     }
-    let mut known = Nodes::default();
-    listen(&stores.nodes, &changes, tasks, move |touch| {
-        known.changed(touch)
-    });
+    listen(&stores.nodes, &changes, tasks, node_changes());
     changes
 }
 
-/// NetworkPolicies look at the labels of a namespace.
-async fn follow_namespaces(
-    mut touched: broadcast::Receiver<Touch<PartialObjectMeta<core::v1::Namespace>>>,
-    changes: Changes,
-) {
-    loop {
-        match touched.recv().await {
-            Ok(touch) => changes.touch(touch.object().metadata.name.as_deref()),
-            Err(RecvError::Lagged(_)) => changes.touch(None),
-            Err(RecvError::Closed) => return,
-        }
-    }
+/// Tells whether configurations may differ because of a node. Every node reports again and again that it is there, and in a
+/// large cluster every member would be woken all the time.
+fn node_changes() -> impl FnMut(&Touch<Node>) -> bool + Send {
+    store::changed_in(|node| (place(node), probe_sources(node, &[], &|_| false)))
 }
 
-/// What configurations are made from, of each node.
-#[derive(Default)]
-struct Nodes(HashMap<String, (Place, Vec<IpAddr>)>);
-
-impl Nodes {
-    /// Whether configurations may differ because of it. Every node reports again and again that it is there, and in a
-    /// large cluster every member would be woken all the time.
-    fn changed(&mut self, touch: &Touch<Node>) -> bool {
-        let node = touch.object();
-        let name = node.metadata.name.clone().unwrap_or_default();
-        match touch {
-            Touch::Seen(_) => {
-                let told = (place(node), probe_sources(node, &[], &|_| false));
-                self.0.insert(name, told.clone()) != Some(told)
-            }
-            Touch::Gone(_) => self.0.remove(&name).is_some(),
-        }
-    }
-}
-
-/// What configurations are made from, of each pod, as a hash.
-#[derive(Default)]
-pub(super) struct Pods(HashMap<(Option<String>, Option<String>), u64>);
-
-impl Pods {
-    /// Whether configurations may differ because of it. A pod that starts changes its status several times, and each time all
-    /// members of the namespace would look at all its pods.
-    pub(super) fn changed(&mut self, touch: &Touch<Pod>) -> bool {
-        let pod = touch.object();
-        let name = (pod.metadata.namespace.clone(), pod.metadata.name.clone());
-        match touch {
-            Touch::Seen(_) => {
-                let mark = mark(pod);
-                self.0.insert(name, mark) != Some(mark)
-            }
-            Touch::Gone(_) => self.0.remove(&name).is_some(),
-        }
-    }
-}
-
-fn mark(pod: &Pod) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    let meta = &pod.metadata;
-    meta.uid.hash(&mut hasher);
-    meta.labels.hash(&mut hasher);
-    meta.annotations.hash(&mut hasher);
-    meta.deletion_timestamp.is_some().hash(&mut hasher);
-    has_ended(pod).hash(&mut hasher);
-    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
-    node.hash(&mut hasher);
-    if let Some(status) = &pod.status {
-        status.pod_ip.hash(&mut hasher);
-        status.host_ip.hash(&mut hasher);
-        for address in status.pod_ips.iter().flatten() {
-            address.ip.hash(&mut hasher);
-        }
-        for address in status.host_ips.iter().flatten() {
-            address.ip.hash(&mut hasher);
-        }
-    }
-    hasher.finish()
+/// The same for a pod. One that starts changes its status several times, and each time all members of the namespace would look
+/// at all its pods.
+pub(super) fn pod_changes() -> impl FnMut(&Touch<Pod>) -> bool + Send {
+    store::changed_in(|pod: &Pod| {
+        let meta = &pod.metadata;
+        let written = (&meta.uid, &meta.labels, &meta.annotations);
+        let going = (meta.deletion_timestamp.is_some(), has_ended(pod));
+        let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_ref());
+        let addresses = pod.status.as_ref().map(|status| {
+            let own = status.pod_ips.iter().flatten().map(|address| &address.ip);
+            let of_host = status.host_ips.iter().flatten().map(|address| &address.ip);
+            let all: Vec<&String> = own.chain(of_host).collect();
+            (&status.pod_ip, &status.host_ip, all)
+        });
+        store::hash((written, going, node, addresses))
+    })
 }
 
 /// Passes on what is `news`.
-fn listen<K>(
+fn listen<K: Kind>(
     objects: &Objects<K>,
     changes: &Changes,
     tasks: &mut JoinSet<()>,
     mut news: impl FnMut(&Touch<K>) -> bool + Send + 'static,
-) where
-    K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static,
-{
-    let (mut touched, changes) = (objects.touched(), changes.clone());
-    tasks.spawn(async move {
-        loop {
-            match touched.recv().await {
-                Ok(touch) => {
-                    if news(&touch) {
-                        changes.touch(concerned(touch.object().meta()));
-                    }
-                }
-                Err(RecvError::Lagged(_)) => changes.touch(None),
-                Err(RecvError::Closed) => return,
-            }
-        }
-    });
+) {
+    let changes = changes.clone();
+    tasks.spawn(store::listen(objects.touched(), move |touch| match touch {
+        Some(touch) if news(&touch) => changes.touch(concerned(touch.object().meta())),
+        Some(_) => {}
+        None => changes.touch(None),
+    }));
 }
 
 /// The namespace whose members an object concerns; none when it concerns all, as nodes and the API server do.
 fn concerned(object: &ObjectMeta) -> Option<&str> {
     let (namespace, service) = API_SERVER;
     let own = object.namespace.as_deref()?;
-    let labels = object.labels.as_ref();
-    let of_api_server = own == namespace
-        && (object.name.as_deref() == Some(service)
-            || labels
-                .is_some_and(|labels| labels.get(SERVICE_NAME).is_some_and(|it| it == service)));
+    let names = [object.name.as_deref(), labels::get(object, SERVICE_NAME)];
+    let of_api_server = own == namespace && names.contains(&Some(service));
     (!of_api_server).then_some(own)
 }
 
@@ -308,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_node_wakes_members_when_it_moved_and_not_when_it_says_that_it_is_there() {
-        let mut nodes = Nodes::default();
+        let mut changed = node_changes();
         let mut seen = |address: &str, heard: &str| {
             let node = serde_json::from_value(serde_json::json!({
                 "metadata": { "name": "node-1", "resourceVersion": heard },
@@ -317,7 +244,7 @@ mod tests {
                     "conditions": [{ "type": "Ready", "status": "True", "lastHeartbeatTime": heard }],
                 },
             }));
-            nodes.changed(&Touch::Seen(Arc::new(node.expect("a node"))))
+            changed(&Touch::Seen(Arc::new(node.expect("a node"))))
         };
         assert!(seen("192.0.2.1", "2030-01-01T00:00:00Z"));
         assert!(!seen("192.0.2.1", "2030-01-01T00:05:00Z"));
@@ -326,7 +253,7 @@ mod tests {
 
     #[test]
     fn a_pod_wakes_members_when_it_has_an_address_and_not_when_its_containers_start() {
-        let mut pods = Pods::default();
+        let mut changed = pod_changes();
         let mut seen = |address: &str, phase: &str, started: bool| {
             let pod = serde_json::from_value(serde_json::json!({
                 "metadata": { "namespace": "wan", "name": "web-0", "uid": "1" },
@@ -338,7 +265,7 @@ mod tests {
                     }],
                 },
             }));
-            pods.changed(&Touch::Seen(Arc::new(pod.expect("a pod"))))
+            changed(&Touch::Seen(Arc::new(pod.expect("a pod"))))
         };
         assert!(seen("10.0.0.9", "Pending", false));
         assert!(!seen("10.0.0.9", "Running", true));

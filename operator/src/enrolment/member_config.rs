@@ -1,10 +1,9 @@
 //! The configuration of a pod's member, from everything that the watches show.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::net::IpAddr;
 
-use axum::http::StatusCode;
 use crds::enrolment::WatchAnswer;
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, MulticastDelivery};
 use k8s_openapi::api::core::v1::{Pod, Service};
@@ -12,9 +11,10 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use kube::runtime::reflector::Store;
 use operator_core::bypass_pods::written_out;
-use operator_core::group_member::pods::{MemberPod as MemberState, concerned};
+use operator_core::group_member::pods::{MemberPod as MemberState, addresses, concerned};
 use operator_core::injection::{Catalog, Joined, joined};
 use operator_core::key_server::{build, ownership};
+use operator_core::lists::distinct;
 use operator_core::member::Surroundings;
 use operator_core::member_configuration::{
     KeyServer, Membership, PodIdentity, Unready, configuration,
@@ -41,18 +41,7 @@ pub(super) struct PodMember {
     pub(super) by_certificate: Vec<GetVpnGroup>,
 }
 
-/// What one membership is made of.
-struct Parts<'a> {
-    /// With the pods that it talks to unencrypted.
-    member: Cow<'a, GroupMember>,
-    group: &'a GetVpnGroup,
-    host: &'a GetVpnGroup,
-    key_servers: Vec<KeyServer>,
-    register: Vec<IpAddr>,
-    receivers: Vec<IpAddr>,
-}
-
-/// The pod_member of the caller's pod, whose member has the groups `held`, by number.
+/// The member of the caller's pod, whose member has the groups `held`, by number.
 pub(super) fn of(
     enrolment: &Enrolment,
     caller: &Caller,
@@ -80,28 +69,17 @@ pub(super) fn of(
             )),
         });
     }
-    let parts = joined
+    let whole = joined
         .members
         .into_iter()
-        .map(|member| parts(enrolment, catalog, namespace, member))
+        .map(|member| membership(enrolment, catalog, namespace, member))
         .collect::<Result<Vec<_>, _>>()?;
-    let whole: Vec<Membership<'_>> = parts
-        .iter()
-        .map(|parts| Membership {
-            member: &parts.member,
-            group: parts.group,
-            host: parts.host,
-            key_servers: &parts.key_servers,
-            register: &parts.register,
-            receivers: &parts.receivers,
-        })
-        .collect();
     let addresses = addresses(pod);
     let (mut surroundings, place) = around(context, caller);
     let services = enrolment
         .changes
         .services(namespace, || services(stores, all, namespace));
-    let own: Vec<&GroupMember> = parts.iter().map(|parts| &*parts.member).collect();
+    let own: Vec<&GroupMember> = whole.iter().map(|it| &*it.member).collect();
     surroundings.network_policies = network_policies::of(context, caller, &own)?;
     let left_to_node = left_to_node(&own, &all.associations, &surroundings);
     let translated = for_place(&services, &place, &left_to_node);
@@ -112,9 +90,9 @@ pub(super) fn of(
     };
     let configured = configuration(identity, &whole, &surroundings, &translated)
         .map_err(|unready: Unready| Refused::not_ready(unready.to_string()))?;
-    let by_certificate = parts
+    let by_certificate = whole
         .iter()
-        .map(|parts| parts.group)
+        .map(|membership| membership.group)
         .filter(|group| group.spec.authentication.mode == AuthenticationMode::Certificate)
         .cloned()
         .collect();
@@ -131,12 +109,11 @@ fn services(stores: &Stores, all: &Namespace, namespace: &str) -> Vec<Candidate>
     let services: Vec<&Service> = services.iter().map(AsRef::as_ref).collect();
     let slices: Vec<&EndpointSlice> = slices.iter().map(AsRef::as_ref).collect();
     let pods = stores.pods.within(namespace);
-    let none = BTreeMap::new();
     let in_group: Vec<MemberPod<'_>> = pods
         .iter()
         .filter(|pod| labels::role(&pod.metadata) == Some(labels::MEMBER))
         .map(|pod| MemberPod {
-            labels: pod.metadata.labels.as_ref().unwrap_or(&none),
+            labels: pod.labels(),
             addresses: addresses(pod),
         })
         .collect();
@@ -166,28 +143,20 @@ fn holds_another(held: &[u32], joined: &Joined<'_>, catalog: &Catalog<'_>) -> bo
 
 /// The GroupMembers that choose the pod now. That it was given a sidecar once is not enough.
 fn memberships<'a>(catalog: &Catalog<'a>, pod: &Pod) -> Result<Vec<&'a GroupMember>, Refused> {
-    let none = BTreeMap::new();
-    let found = catalog.members.of_pod(PodLabels {
-        labels: pod.metadata.labels.as_ref().unwrap_or(&none),
-        annotations: pod.metadata.annotations.as_ref().unwrap_or(&none),
-    });
-    let not_selected =
-        |message: String| Refused::new(StatusCode::FORBIDDEN, "NotSelected", message);
-    match found {
-        Ok(members) if members.is_empty() => Err(not_selected(
-            "no GroupMember of the namespace chooses this pod".to_owned(),
-        )),
-        Ok(members) => Ok(members),
-        Err(message) => Err(not_selected(message)),
-    }
+    let message = match catalog.members.of_pod(PodLabels::of(&pod.metadata)) {
+        Ok(members) if !members.is_empty() => return Ok(members),
+        Ok(_) => "no GroupMember of the namespace chooses this pod".to_owned(),
+        Err(message) => message,
+    };
+    Err(Refused::forbidden("NotSelected", message))
 }
 
-fn parts<'a>(
+fn membership<'a>(
     enrolment: &Enrolment,
     catalog: &Catalog<'a>,
     namespace: &str,
     member: &'a GroupMember,
-) -> Result<Parts<'a>, Refused> {
+) -> Result<Membership<'a>, Refused> {
     let stores = &enrolment.context.stores;
     let named = |name: &str| catalog.group(name).ok_or_else(|| no_group(name));
     let group = named(&member.spec.group_ref.name)?;
@@ -220,13 +189,16 @@ fn parts<'a>(
         })
         .map(|service| cluster_addresses(&service))
         .unwrap_or_default();
-    Ok(Parts {
+    // Copies of multicast go to the addresses of the members.
+    let copies = group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication;
+    let receivers = copies.then(|| taking_part(stores, catalog, namespace, &group.name_any()));
+    Ok(Membership {
         member: with_bypass_pods(enrolment, catalog, namespace, member)?,
         group,
         host,
         key_servers,
         register,
-        receivers: receivers(stores, catalog, namespace, group),
+        receivers: receivers.unwrap_or_default(),
     })
 }
 
@@ -256,19 +228,6 @@ fn with_bypass_pods<'a>(
     Ok(Cow::Owned(written_out(member, &ends)))
 }
 
-/// Where copies of multicast go to the members of a group: their addresses.
-fn receivers(
-    stores: &Stores,
-    catalog: &Catalog<'_>,
-    namespace: &str,
-    group: &GetVpnGroup,
-) -> Vec<IpAddr> {
-    if group.spec.multicast_delivery != MulticastDelivery::HeadEndReplication {
-        return Vec::new();
-    }
-    taking_part(stores, catalog, namespace, &group.name_any())
-}
-
 /// Addresses of the pods that are members of a group and have not ended.
 fn taking_part(
     stores: &Stores,
@@ -290,11 +249,8 @@ fn taking_part(
 /// What is around the pod: its node, name servers, the API server.
 fn around(context: &Context, caller: &Caller) -> (Surroundings, Place) {
     let (stores, pod) = (&context.stores, &*caller.pod);
-    let node_name = pod
-        .spec
-        .as_ref()
-        .and_then(|spec| spec.node_name.clone())
-        .unwrap_or_default();
+    let node_name = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
+    let node_name = node_name.unwrap_or_default();
     let node = stores.nodes.get_global(&node_name);
     let host_addresses: Vec<IpAddr> = pod
         .status
@@ -320,8 +276,6 @@ fn around(context: &Context, caller: &Caller) -> (Surroundings, Place) {
         let is_pod = |address| of_pods.contains(&address);
         node_addresses.extend(probe_sources(node, &caller.next_hops, &is_pod));
     }
-    node_addresses.sort_unstable();
-    node_addresses.dedup();
     let mut api_servers = context.cluster.api_servers.clone();
     let (namespace, name) = API_SERVER;
     if let Some(service) = stores.services.get(namespace, name) {
@@ -329,33 +283,16 @@ fn around(context: &Context, caller: &Caller) -> (Surroundings, Place) {
         let slices: Vec<&EndpointSlice> = slices.iter().map(AsRef::as_ref).collect();
         api_servers.extend(service_ends(&service, &slices));
     }
-    api_servers.sort_unstable();
-    api_servers.dedup();
     let surroundings = Surroundings {
-        node_addresses,
+        node_addresses: distinct(node_addresses),
         probe_ports: probe_ports(pod),
         dns_servers: name_servers(pod, &context.cluster.name_servers),
-        api_servers,
+        api_servers: distinct(api_servers),
         // Nobody registers through a pod.
         key_servers: Vec::new(),
         network_policies: None,
     };
     (surroundings, place)
-}
-
-pub(super) fn addresses(pod: &Pod) -> Vec<IpAddr> {
-    let mut found: Vec<IpAddr> = Vec::new();
-    if let Some(status) = &pod.status {
-        let many = status.pod_ips.iter().flatten().map(|address| &address.ip);
-        for address in status.pod_ip.iter().chain(many) {
-            if let Ok(address) = address.parse()
-                && !found.contains(&address)
-            {
-                found.push(address);
-            }
-        }
-    }
-    found
 }
 
 fn cluster_addresses(service: &Service) -> Vec<IpAddr> {

@@ -28,11 +28,12 @@ use crds::enrolment::{
 use crds::v1alpha1::GroupMember;
 use crds::{node_member, pod};
 use k8s_openapi::api::core::v1::Pod;
-use operator_core::group_member::pods::has_ended;
+use operator_core::group_member::pods::is_going;
 use operator_core::injection::OperatorIdentity;
 use operator_core::selection::is_gateway;
 use runtime::seldom::Seldom;
 use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 
 use crate::authority::AuthorityError;
 use crate::context::Context;
@@ -86,9 +87,41 @@ impl Refused {
         }
     }
 
+    fn forbidden(reason: &'static str, message: impl Into<String>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, reason, message)
+    }
+
     /// Not now: the member tries again.
     fn not_ready(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "NotReady", message)
+    }
+}
+
+impl From<AuthorityError> for Refused {
+    fn from(error: AuthorityError) -> Self {
+        let message = error.to_string();
+        match error {
+            AuthorityError::Issue(_) => Self::forbidden("CertificateRequest", message),
+            AuthorityError::NotInternal(_) => Self::forbidden("NotInternal", message),
+            AuthorityError::NotMade(_)
+            | AuthorityError::UserSecret(_)
+            | AuthorityError::Kubernetes(_) => Self::not_ready(message),
+            AuthorityError::Damaged { .. } => Self::new(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "AuthorityDamaged",
+                message,
+            ),
+        }
+    }
+}
+
+impl IntoResponse for Refused {
+    fn into_response(self) -> Response {
+        let body = Refusal {
+            reason: self.reason.to_owned(),
+            message: self.message,
+        };
+        (self.status, Json(body)).into_response()
     }
 }
 
@@ -108,24 +141,16 @@ async fn enrol(
     State(enrolment): State<Enrolment>,
     headers: HeaderMap,
     Json(request): Json<EnrolRequest>,
-) -> Response {
-    let result = match Caller::of(&enrolment, &headers).await {
-        Ok(caller) => {
-            let answer = issue(&enrolment, &caller, &request).await;
-            log(&enrolment, "enrol", Some(&caller), &answer);
-            if let Err(refused) = &answer {
-                let events = &enrolment.context.events;
-                enrolment.pod_events.refused(events, &caller, refused);
-            }
-            answer
-        }
-        Err(refused) => {
-            let answer = Err(refused);
-            log(&enrolment, "enrol", None, &answer);
-            answer
-        }
-    };
-    written(result)
+) -> Result<Json<EnrolAnswer>, Refused> {
+    let caller = Caller::of(&enrolment, &headers).await;
+    let caller = caller.inspect_err(|refused| log(&enrolment, "enrol", None, Some(refused)))?;
+    let answer = issue(&enrolment, &caller, &request).await;
+    log(&enrolment, "enrol", Some(&caller), answer.as_ref().err());
+    if let Err(refused) = &answer {
+        let events = &enrolment.context.events;
+        enrolment.pod_events.refused(events, &caller, refused);
+    }
+    answer.map(Json)
 }
 
 async fn issue(
@@ -145,25 +170,7 @@ async fn issue(
         let issued = context
             .authorities
             .sign_member(&group, &request.certificate_request, &identity)
-            .await
-            .map_err(|error| match error {
-                AuthorityError::Issue(error) => Refused::new(
-                    StatusCode::FORBIDDEN,
-                    "CertificateRequest",
-                    error.to_string(),
-                ),
-                AuthorityError::NotInternal(_) => {
-                    Refused::new(StatusCode::FORBIDDEN, "NotInternal", error.to_string())
-                }
-                AuthorityError::NotMade(_)
-                | AuthorityError::UserSecret(_)
-                | AuthorityError::Kubernetes(_) => Refused::not_ready(error.to_string()),
-                AuthorityError::Damaged { .. } => Refused::new(
-                    StatusCode::INTERNAL_SERVER_ERROR,
-                    "AuthorityDamaged",
-                    error.to_string(),
-                ),
-            })?;
+            .await?;
         context.metrics.certificates.inc();
         renew_after_seconds = renew_after_seconds.min(issued.renew_after_seconds);
         certificates.push(GroupCertificate {
@@ -185,20 +192,16 @@ fn may_have_certificates(
     pod: &Pod,
     member: impl FnOnce(&str) -> Option<Arc<GroupMember>>,
 ) -> Result<(), Refused> {
-    let refuse =
-        |reason, message: String| Err(Refused::new(StatusCode::FORBIDDEN, reason, message));
-    if has_ended(pod) || pod.metadata.deletion_timestamp.is_some() {
-        return refuse(
-            "PodEnds",
-            "the pod has ended or is being deleted".to_owned(),
-        );
+    if is_going(pod) {
+        let message = "the pod has ended or is being deleted";
+        return Err(Refused::forbidden("PodEnds", message));
     }
     let name = pod.metadata.name.as_deref().unwrap_or_default();
     if member(name).is_some_and(|member| is_gateway(&member)) {
         let message = format!(
             "GroupMember `{name}` is that of a gateway or VM, which goes by the same name; give the pod another one"
         );
-        return refuse("NameInUse", message);
+        return Err(Refused::forbidden("NameInUse", message));
     }
     Ok(())
 }
@@ -207,45 +210,35 @@ async fn watch(
     State(enrolment): State<Enrolment>,
     headers: HeaderMap,
     Json(request): Json<WatchRequest>,
-) -> Response {
+) -> Result<Response, Refused> {
     let context = &enrolment.context;
-    let mut caller = match Caller::of(&enrolment, &headers).await {
-        Ok(caller) => caller,
-        Err(refused) => {
-            let answer = Err(refused);
-            log(&enrolment, "watch", None, &answer);
-            return written::<()>(answer);
-        }
-    };
+    let caller = Caller::of(&enrolment, &headers).await;
+    let mut caller = caller.inspect_err(|refused| log(&enrolment, "watch", None, Some(refused)))?;
     let report = request.report.clone().within_limits();
     enrolment
         .pod_events
         .report(&context.events, &caller, &report);
     let held = report.group_ids();
     context.reports.put(caller.key.clone(), report);
-    let deadline = tokio::time::Instant::now() + longest_wait(&request);
+    let deadline = Instant::now() + longest_wait(&request);
     let mut changes = enrolment.changes.within(&caller.key.namespace);
     loop {
         changes.seen();
         caller.refresh(context);
         match member_config::of(&enrolment, &caller, &held) {
             Ok(pod_member) if !pod_member.configured.is_of(&request.revision) => {
-                return written(Ok(pod_member.configured));
+                return Ok(Json(pod_member.configured).into_response());
             }
             Ok(_) => {}
             // A pod that is not ready for a configuration keeps the one it has.
             Err(refused) if refused.status == StatusCode::SERVICE_UNAVAILABLE => {}
             Err(refused) => {
-                let answer = Err(refused);
-                log(&enrolment, "watch", Some(&caller), &answer);
-                return written::<()>(answer);
+                log(&enrolment, "watch", Some(&caller), Some(&refused));
+                return Err(refused);
             }
         }
-        if tokio::time::timeout_at(deadline, changes.next())
-            .await
-            .is_err()
-        {
-            return StatusCode::NO_CONTENT.into_response();
+        if timeout_at(deadline, changes.next()).await.is_err() {
+            return Ok(StatusCode::NO_CONTENT.into_response());
         }
     }
 }
@@ -263,27 +256,22 @@ fn longest_wait(request: &WatchRequest) -> Duration {
     Duration::from_secs(request.wait_seconds.clamp(1, most).into())
 }
 
-fn log<T>(
+fn log(
     enrolment: &Enrolment,
     request: &'static str,
     caller: Option<&Caller>,
-    answer: &Result<T, Refused>,
+    refused: Option<&Refused>,
 ) {
-    let outcome = match answer {
-        Ok(_) => "Accepted",
-        Err(refused) => refused.reason,
-    };
+    let outcome = refused.map_or("Accepted", |refused| refused.reason);
+    let label = EnrolmentLabel { request, outcome };
     let metrics = &enrolment.context.metrics;
-    metrics
-        .enrolments
-        .get_or_create(&EnrolmentLabel { request, outcome })
-        .inc();
+    metrics.enrolments.get_or_create(&label).inc();
     let (namespace, pod) = caller.map_or(("", ""), |caller| {
         (caller.key.namespace.as_str(), caller.key.name.as_str())
     });
-    match answer {
-        Ok(_) => tracing::info!(request, namespace, pod, "member enrolled"),
-        Err(refused) if refused.status == StatusCode::SERVICE_UNAVAILABLE => {
+    match refused {
+        None => tracing::info!(request, namespace, pod, "member enrolled"),
+        Some(refused) if refused.status == StatusCode::SERVICE_UNAVAILABLE => {
             tracing::debug!(
                 request,
                 namespace,
@@ -292,7 +280,7 @@ fn log<T>(
                 "not ready"
             );
         }
-        Err(refused) => {
+        Some(refused) => {
             // Anybody can send requests that no pod stands behind: one a second is told.
             let left_out = match caller {
                 Some(_) => Some(0),
@@ -309,19 +297,6 @@ fn log<T>(
                     "enrolment request refused"
                 );
             }
-        }
-    }
-}
-
-fn written<T: serde::Serialize>(result: Result<T, Refused>) -> Response {
-    match result {
-        Ok(answer) => Json(answer).into_response(),
-        Err(refused) => {
-            let body = Refusal {
-                reason: refused.reason.to_owned(),
-                message: refused.message,
-            };
-            (refused.status, Json(body)).into_response()
         }
     }
 }

@@ -1,19 +1,16 @@
 //! NetworkPolicies for members that enforce them.
 
 use std::net::IpAddr;
-use std::sync::Arc;
 
 use crds::member_config::network_policies::NetworkPolicies;
 use crds::v1alpha1::{GroupMember, NetworkPolicyMode};
-use k8s_openapi::api::core::v1::Pod;
-use operator_core::group_member::pods::has_ended;
+use operator_core::group_member::pods::{addresses, has_ended};
 use operator_core::labels;
 use operator_core::network_policies::{PolicyPod, allowed};
 
 use super::Refused;
 use super::bypass_pods::namespaces;
 use super::caller::Caller;
-use super::member_config::addresses;
 use crate::context::Context;
 
 /// What the policies of the caller's namespace allow its pod; none when its GroupMembers do not ask for it, or its member is of an
@@ -35,19 +32,12 @@ pub(super) fn of(
         Refused::not_ready("the labels of the namespace are not known yet; the member tries again")
     })?;
     let stores = &context.stores;
-    let pods: Vec<(Arc<Pod>, Vec<IpAddr>)> = stores
-        .pods
-        .within(namespace)
-        .into_iter()
-        .filter(|pod| labels::role(&pod.metadata) == Some(labels::MEMBER))
-        .filter(|pod| !has_ended(pod))
-        .map(|pod| {
-            let addresses = addresses(&pod);
-            (pod, addresses)
-        })
-        .collect();
+    let mut pods = stores.pods.within(namespace);
+    pods.retain(|pod| labels::role(&pod.metadata) == Some(labels::MEMBER) && !has_ended(pod));
+    let of_pods: Vec<Vec<IpAddr>> = pods.iter().map(|pod| addresses(pod)).collect();
     let members: Vec<PolicyPod<'_>> = pods
         .iter()
+        .zip(&of_pods)
         .map(|(pod, addresses)| PolicyPod { pod, addresses })
         .collect();
     let own = PolicyPod {

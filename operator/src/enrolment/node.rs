@@ -10,11 +10,10 @@ use axum::response::{IntoResponse, Response};
 use crds::node_member::{ANNOTATION, CHANGES_WAIT_SECONDS, Changes, Joining, PodName, Running};
 use k8s_openapi::api::core::v1::Pod;
 use kube::{Api, ResourceExt};
-use operator_core::group_member::pods::{has_ended, has_member_on_node};
+use operator_core::group_member::pods::{addresses, has_member_on_node, is_going};
 
 use super::changes::TOGETHER;
-use super::member_config::addresses;
-use super::{Enrolment, caller, log, written};
+use super::{Enrolment, Refused, caller, log};
 use crate::context::Context;
 use crate::store::news;
 
@@ -25,15 +24,9 @@ pub(super) async fn changes(
     State(enrolment): State<Enrolment>,
     headers: HeaderMap,
     Json(running): Json<Running>,
-) -> Response {
-    let node = match caller::agent(&enrolment, &headers).await {
-        Ok(node) => node,
-        Err(refused) => {
-            let answer = Err(refused);
-            log(&enrolment, "watch", None, &answer);
-            return written::<()>(answer);
-        }
-    };
+) -> Result<Response, Refused> {
+    let node = caller::agent(&enrolment, &headers).await;
+    let node = node.inspect_err(|refused| log(&enrolment, "watch", None, Some(refused)))?;
     let context = &enrolment.context;
     let mut touched = context.stores.pods.touched();
     let some = async {
@@ -48,8 +41,8 @@ pub(super) async fn changes(
         }
     };
     match tokio::time::timeout(Duration::from_secs(CHANGES_WAIT_SECONDS), some).await {
-        Ok(changes) => Json(changes).into_response(),
-        Err(_) => StatusCode::NO_CONTENT.into_response(),
+        Ok(changes) => Ok(Json(changes).into_response()),
+        Err(_) => Ok(StatusCode::NO_CONTENT.into_response()),
     }
 }
 
@@ -98,8 +91,7 @@ fn has_left(now: &Pod, pod: &PodName, node: &str) -> bool {
 /// Nothing for a pod without a network of its own, or that is about to lose it.
 fn joining(pod: &Pod) -> Option<Joining> {
     let addresses = addresses(pod);
-    let ends = has_ended(pod) || pod.metadata.deletion_timestamp.is_some();
-    if ends || addresses.is_empty() || pod.spec.as_ref()?.host_network == Some(true) {
+    if is_going(pod) || addresses.is_empty() || pod.spec.as_ref()?.host_network == Some(true) {
         return None;
     }
     Some(Joining {

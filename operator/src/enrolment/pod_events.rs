@@ -1,10 +1,11 @@
 //! Tells users, by Events on pods, why a pod waits for its keys.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crds::enrolment::{GroupReport, MemberReport};
+use crds::node_member::PodName;
 use k8s_openapi::api::core::v1::Pod;
 use runtime::message::Message;
 
@@ -12,7 +13,7 @@ use super::Refused;
 use super::caller::Caller;
 use crate::events::Events;
 use crate::messages::{NOT_ENROLLED, NOT_REGISTERED};
-use crate::reports::PodKey;
+use crate::shared::lock;
 
 /// How long a pod is refused or waits before that is news: the first moments of a pod are no trouble.
 const PATIENCE: Duration = Duration::from_secs(4);
@@ -26,7 +27,7 @@ const MOST: usize = 4096;
 /// What was said of which pod. Clones share it.
 #[derive(Clone, Default)]
 pub struct PodEvents {
-    last: Arc<Mutex<HashMap<PodKey, Said>>>,
+    last: Arc<Mutex<BTreeMap<PodName, Said>>>,
 }
 
 /// What is the matter with a pod.
@@ -65,8 +66,8 @@ impl PodEvents {
     }
 
     /// Whether this has been so for a while and was not said a moment ago; remembers that it is said now.
-    fn is_news(&self, pod: &PodKey, note: &str, now: Instant) -> bool {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+    fn is_news(&self, pod: &PodName, note: &str, now: Instant) -> bool {
+        let mut last = lock(&self.last);
         if last.len() >= MOST && !last.contains_key(pod) {
             let oldest = last.iter().min_by_key(|(_, said)| said.since);
             if let Some(oldest) = oldest.map(|(pod, _)| pod.clone()) {
@@ -110,8 +111,8 @@ fn without_keys(group: &GroupReport) -> String {
 mod tests {
     use super::*;
 
-    fn pod(name: &str) -> PodKey {
-        PodKey {
+    fn pod(name: &str) -> PodName {
+        PodName {
             namespace: "wan".to_owned(),
             name: name.to_owned(),
             uid: name.to_owned(),

@@ -1,7 +1,5 @@
 //! Lets running pods join and leave, by labels and annotations as the webhook gives them to new ones. Their agents do the rest.
 
-use std::collections::BTreeMap;
-
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Pod;
@@ -15,6 +13,7 @@ use operator_core::selection::PodLabels;
 use serde_json::Value;
 
 use super::ready_nodes;
+use crate::api;
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
 
@@ -28,14 +27,12 @@ pub(crate) async fn join(
     if names.is_empty() {
         return Ok(names);
     }
-    let pods: Api<Pod> = Api::namespaced(context.client.clone(), namespace);
     // Such members know the operator by the files of their agent.
     let template = crate::webhook::template(&context.arguments, OperatorIdentity::default());
     let nodes = ready_nodes(context);
     let mut left = Vec::new();
     for name in names {
-        let found = pods.get_opt(&name).await;
-        let found = found.doing(|| format!("read pod {namespace}/{name}"))?;
+        let found: Option<Pod> = api::read(&context.client, "pod", namespace, &name).await?;
         let Some(pod) = found.filter(|pod| labels::role(&pod.metadata).is_none()) else {
             continue;
         };
@@ -91,11 +88,8 @@ pub(crate) async fn notice(context: Context, look: impl Fn(&str, &str)) {
         };
         let namespace = pod.namespace().unwrap_or_default();
         let judged = context.judgements.within(&context.stores, &namespace);
-        let none = BTreeMap::new();
-        let chosen = judged.borrow_dependent().catalog.members.of_pod(PodLabels {
-            labels: pod.labels(),
-            annotations: pod.metadata.annotations.as_ref().unwrap_or(&none),
-        });
+        let members = &judged.borrow_dependent().catalog.members;
+        let chosen = members.of_pod(PodLabels::of(&pod.metadata));
         for member in chosen.into_iter().flatten().filter(|it| is_on_node(it)) {
             context.unmarked.forget(&namespace);
             look(&namespace, &member.name_any());

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use anyhow::Context as _;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
-use kube::api::{DeleteParams, PostParams, Preconditions};
+use kube::api::{DeleteParams, PostParams};
 use kube::{Api, ResourceExt};
 use operator_core::{labels, rbac};
 use zeroize::Zeroizing;
 
+use crate::api;
 use crate::authority::Authority;
 
 /// The Secret with the authority that follows.
@@ -50,19 +51,8 @@ pub(super) async fn ensure(secrets: &Api<Secret>) -> anyhow::Result<Authorities>
         None => create(secrets, NEXT, generate()?, restricted).await?,
     };
     if next.data == present.data {
-        let parameters = DeleteParams {
-            preconditions: Some(Preconditions {
-                uid: next.uid(),
-                ..Preconditions::default()
-            }),
-            ..DeleteParams::default()
-        };
-        match secrets.delete(NEXT, &parameters).await {
-            Ok(_) => {}
-            // Another replica was quicker.
-            Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => {}
-            Err(error) => return Err(error.into()),
-        }
+        // Another replica may be quicker.
+        api::delete(secrets, NEXT, next.uid(), DeleteParams::default()).await?;
         next = create(secrets, NEXT, generate()?, restricted).await?;
     }
     Ok(Authorities {
@@ -110,16 +100,9 @@ fn is_restricted(secret: &Secret) -> bool {
 }
 
 fn text(secret: &Secret, entry: &str) -> anyhow::Result<Zeroizing<String>> {
-    let value = secret.data.iter().flatten().find(|(key, _)| *key == entry);
-    value
-        .and_then(|(_, value)| String::from_utf8(value.0.clone()).ok())
-        .map(Zeroizing::new)
-        .with_context(|| {
-            format!(
-                "Secret `{}` has no `{entry}`; delete it, and a new one is made",
-                secret.name_any()
-            )
-        })
+    let name = secret.name_any();
+    let missing = || format!("Secret `{name}` has no `{entry}`; delete it, and a new one is made");
+    api::text(secret, entry).with_context(missing)
 }
 
 #[cfg(test)]

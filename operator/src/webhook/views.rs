@@ -2,7 +2,7 @@
 //! who wait for the same namespace.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crds::v1alpha1::GroupMember;
@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::fetch::Namespace;
 use crate::judged::Judged;
+use crate::shared::lock;
 
 /// Time between the beginnings of two lists of one namespace.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -53,10 +54,7 @@ impl Views {
         let _place = self.places.acquire().await;
         let api: Api<GroupMember> = Api::namespaced(self.client.clone(), namespace);
         let one = ListParams::default().limit(1);
-        let listed = tokio::time::timeout(PATIENCE, api.list_metadata(&one)).await;
-        let listed = listed
-            .map_err(|_| "the API server did not answer in time".to_owned())?
-            .map_err(|error| error.to_string())?;
+        let listed = in_time(api.list_metadata(&one)).await?;
         let more = listed.metadata.continue_.is_some_and(|it| !it.is_empty());
         let others = match (listed.metadata.remaining_item_count, more) {
             (Some(count), _) => usize::try_from(count).ok(),
@@ -80,12 +78,8 @@ impl Views {
         }
         let _place = self.places.acquire().await;
         let begun = Instant::now();
-        let listed = tokio::time::timeout(PATIENCE, Namespace::now(&self.client, namespace)).await;
-        let all = match listed {
-            Ok(Ok(all)) => Ok(Arc::new(Judged::of(all))),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("the API server did not answer in time".to_owned()),
-        };
+        let listed = in_time(Namespace::now(&self.client, namespace)).await;
+        let all = listed.map(|all| Arc::new(Judged::of(all)));
         *view = Some(View {
             begun,
             all: all.clone(),
@@ -95,10 +89,7 @@ impl Views {
 
     /// Where those who ask for a namespace wait. Others that nobody waits for are forgotten.
     fn turn(&self, namespace: &str) -> Waiting {
-        let mut known = self
-            .namespaces
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.namespaces);
         let now = Instant::now();
         known.retain(|_, turn| {
             let recent = |view: &Option<View>| {
@@ -109,6 +100,13 @@ impl Views {
         });
         Arc::clone(known.entry(namespace.to_owned()).or_default())
     }
+}
+
+/// The answer of the API server, or why there is none.
+async fn in_time<T>(question: impl Future<Output = Result<T, impl ToString>>) -> Result<T, String> {
+    let answer = tokio::time::timeout(PATIENCE, question).await;
+    let answer = answer.map_err(|_| "the API server did not answer in time")?;
+    answer.map_err(|error| error.to_string())
 }
 
 #[cfg(test)]

@@ -17,10 +17,10 @@ use super::warnings::member_warnings;
 use crate::conditions::{
     Finding, Holds, READY, RECONCILING, STALLED, conditions, find, whole_seconds,
 };
-use crate::injection::Allowed;
 use crate::labels;
+use crate::lists::{first_few, join};
 use crate::rejection::Rejection;
-use crate::versions::{self, Told, first_few};
+use crate::versions::{self, Told};
 
 /// Pods may take part.
 pub const INJECTION_ALLOWED: &str = "InjectionAllowed";
@@ -71,7 +71,7 @@ pub struct Facts<'a> {
     /// Image of the sidecar that new pods get.
     pub sidecar_image: &'a str,
     /// Whether its pods can get sidecars.
-    pub injection: Allowed,
+    pub injection: Finding,
 }
 
 impl Facts<'_> {
@@ -129,11 +129,8 @@ pub fn status_with(facts: &Facts<'_>, noticed: Vec<Finding>) -> GroupMemberStatu
 /// The labels that choose the pods, as kubectl writes them.
 fn selector(member: &GroupMember) -> Option<String> {
     let labels = &member.spec.pod_selector.as_ref()?.match_labels;
-    let all: Vec<String> = labels
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
-    Some(all.join(",").chars().take(LONGEST_SELECTOR).collect())
+    let all = labels.iter().map(|(key, value)| format!("{key}={value}"));
+    Some(join(all, ",").chars().take(LONGEST_SELECTOR).collect())
 }
 
 /// Where the first pods are, by name: the watch tells them in no order of their own.
@@ -148,13 +145,9 @@ fn addresses(pods: &[MemberPod]) -> Vec<String> {
 }
 
 fn judge<'a>(facts: &Facts<'_>, pod: &'a MemberPod) -> Judged<'a> {
-    let namespace = facts
-        .member
-        .metadata
-        .namespace
-        .as_deref()
-        .unwrap_or_default();
-    let identity = crds::pod::identity(&pod.name, namespace).to_ascii_lowercase();
+    let namespace = facts.member.metadata.namespace.as_deref();
+    let identity =
+        crds::pod::identity(&pod.name, namespace.unwrap_or_default()).to_ascii_lowercase();
     let report = facts.reports.get(&pod.uid);
     let in_group = report.and_then(|report| {
         let mut groups = report.groups.iter();
@@ -193,25 +186,14 @@ fn judge<'a>(facts: &Facts<'_>, pod: &'a MemberPod) -> Judged<'a> {
 }
 
 fn findings(facts: &Facts<'_>, pods: &[Judged<'_>], noticed: Vec<Finding>) -> Vec<Finding> {
-    let Allowed {
-        holds,
-        reason,
-        message,
-    } = facts.injection.clone();
     let parts = [
-        Finding::new(INJECTION_ALLOWED, holds, reason, message),
+        facts.injection.clone(),
         registration(facts, pods),
         policy(facts, pods),
         version(pods),
     ];
-    let stalled = facts.rejection.map(|rejection| {
-        Finding::new(
-            STALLED,
-            true,
-            "InvalidReference",
-            format!("{}: {}", rejection.field, rejection.message),
-        )
-    });
+    let fault = facts.rejection.map(Rejection::fault);
+    let stalled = fault.map(|fault| Finding::new(STALLED, true, "InvalidReference", fault));
     // An older sidecar works; it is shown and waits for its pod's next start.
     let fault = stalled.iter().chain(&parts).chain(&noticed).find(|part| {
         (part.holds == Holds::False && part.kind != VERSION_CURRENT)
@@ -248,9 +230,10 @@ fn findings(facts: &Facts<'_>, pods: &[Judged<'_>], noticed: Vec<Finding>) -> Ve
 fn registration(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
     let others = of_sidecars(facts, pods);
     let names = facts.without_sidecar.iter();
-    let names: Vec<String> = names.map(|name| format!("`{name}`")).collect();
-    let (who, them) = match names.len() {
-        0 => return others,
+    let Some(names) = first_few(names.map(|name| format!("`{name}`"))) else {
+        return others;
+    };
+    let (who, them) = match facts.without_sidecar.len() {
         1 => ("1 pod has no sidecar and sends".to_owned(), "it"),
         count => (format!("{count} pods have no sidecar and send"), "them"),
     };
@@ -261,8 +244,7 @@ fn registration(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
         }
     };
     let mut message = format!(
-        "{who} unencrypted: {}; {remedy}, or label {them} `{}: {}` if that is meant",
-        first_few(&names),
+        "{who} unencrypted: {names}; {remedy}, or label {them} `{}: {}` if that is meant",
         labels::INJECT,
         labels::DISABLED
     );
@@ -323,39 +305,28 @@ fn policy(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
         let message = format!("{stale} pods did not acknowledge the last rekey");
         return Finding::new(POLICY_IN_SYNC, false, "StalePolicy", message);
     }
-    match facts.member.spec.direction {
-        MemberDirection::InboundOnly | MemberDirection::InboundOptional => Finding::new(
-            POLICY_IN_SYNC,
-            true,
+    let (reason, message) = match facts.member.spec.direction {
+        MemberDirection::InboundOnly | MemberDirection::InboundOptional => (
             "PassiveMode",
             "`direction` lets some traffic go or come unencrypted",
         ),
-        MemberDirection::Inherit | MemberDirection::Bidirectional => Finding::new(
-            POLICY_IN_SYNC,
-            true,
-            "InSync",
-            "pods hold the group's policy",
-        ),
-    }
+        MemberDirection::Inherit | MemberDirection::Bidirectional => {
+            ("InSync", "pods hold the group's policy")
+        }
+    };
+    Finding::new(POLICY_IN_SYNC, true, reason, message)
 }
 
 fn version(pods: &[Judged<'_>]) -> Finding {
-    match pods.iter().filter(|pod| pod.outdated).count() {
-        0 => Finding::new(
-            VERSION_CURRENT,
-            true,
-            "Current",
-            "every sidecar is of this version",
-        ),
-        outdated => Finding::new(
-            VERSION_CURRENT,
-            false,
-            "RestartRequired",
-            format!(
-                "{outdated} pods have another sidecar image; they get this one when they are restarted"
-            ),
-        ),
+    let outdated = pods.iter().filter(|pod| pod.outdated).count();
+    if outdated == 0 {
+        let message = "every sidecar is of this version";
+        return Finding::new(VERSION_CURRENT, true, "Current", message);
     }
+    let message = format!(
+        "{outdated} pods have another sidecar image; they get this one when they are restarted"
+    );
+    Finding::new(VERSION_CURRENT, false, "RestartRequired", message)
 }
 
 /// Pods whose sidecar does not know what the group or the GroupMember asks for.
@@ -367,14 +338,9 @@ fn too_old(facts: &Facts<'_>) -> Option<Finding> {
             version: &report.version,
         })
     });
-    let message = versions::too_old(told, facts.group?, facts.member)
-        .or_else(|| without_network_policies(facts))?;
-    Some(Finding::new(
-        SIDECAR_TOO_OLD,
-        true,
-        "FeatureNotKnown",
-        message,
-    ))
+    versions::too_old(told, facts.group?, facts.member)
+        .or_else(|| without_network_policies(facts))
+        .map(|message| Finding::new(SIDECAR_TOO_OLD, true, "FeatureNotKnown", message))
 }
 
 /// Pods that are asked to enforce NetworkPolicies, and whose sidecar is from before it could.
@@ -384,14 +350,9 @@ fn without_network_policies(facts: &Facts<'_>) -> Option<String> {
         report.is_none_or(|report| report.enforces_network_policies)
     };
     let pods = facts.pods.iter().filter(|pod| !enforces(pod));
-    let pods: Vec<String> = pods.map(|pod| format!("`{}`", pod.name)).collect();
+    let pods = first_few(pods.map(|pod| format!("`{}`", pod.name)))?;
     let asked = facts.member.spec.network_policies == NetworkPolicyMode::Enforce;
-    (asked && !pods.is_empty()).then(|| {
-        format!(
-            "`networkPolicies: Enforce` needs a newer sidecar: {}; restart them",
-            versions::first_few(&pods)
-        )
-    })
+    asked.then(|| format!("`networkPolicies: Enforce` needs a newer sidecar: {pods}; restart them"))
 }
 
 /// Pods that cannot hear the group's rekeys, because the interface towards the key servers carries no multicast.
@@ -402,7 +363,7 @@ fn multicast(facts: &Facts<'_>) -> Option<Finding> {
     }
     let spec = &facts.member.spec;
     let interface = spec.local_interface.as_ref().or(spec.interfaces.first())?;
-    let deaf: Vec<String> = facts
+    let deaf = facts
         .pods
         .iter()
         .filter(|pod| {
@@ -412,20 +373,13 @@ fn multicast(facts: &Facts<'_>) -> Option<Finding> {
         .map(|pod| match &pod.node {
             Some(node) => format!("`{}` on node `{node}`", pod.name),
             None => format!("`{}`", pod.name),
-        })
-        .collect();
-    (!deaf.is_empty()).then(|| {
-        let message = format!(
-            "rekeys go by multicast, which `{interface}` does not carry in {}; such a pod registers again before its keys end: enable multicast there, or set `rekey.transport: Unicast` in the group",
-            first_few(&deaf)
-        );
-        Finding::new(
-            MULTICAST_UNAVAILABLE,
-            true,
-            "InterfaceWithoutMulticast",
-            message,
-        )
-    })
+        });
+    let deaf = first_few(deaf)?;
+    let message = format!(
+        "rekeys go by multicast, which `{interface}` does not carry in {deaf}; such a pod registers again before its keys end: enable multicast there, or set `rekey.transport: Unicast` in the group"
+    );
+    let reason = "InterfaceWithoutMulticast";
+    Some(Finding::new(MULTICAST_UNAVAILABLE, true, reason, message))
 }
 
 /// The first few that are not in order, with the time since when.

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::conditions::Finding;
+use crate::group_member::status::INJECTION_ALLOWED;
 use crate::labels;
 
 /// The label by which a namespace demands a level of pod security (Kubernetes, Pod Security Admission).
@@ -26,87 +28,59 @@ pub struct Circumstances<'a> {
     pub no_tun_device: usize,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Allowed {
-    pub holds: bool,
-    /// Its reason: `Allowed`, `Manual`, `WebhookDisabled`, `PodSecurityForbids`, `NoNodeAgent`, `NoTunDevice` or `HostNetwork`.
-    pub reason: &'static str,
-    pub message: String,
-}
-
-impl Allowed {
-    /// Whether pods get a member at all, be it not every one.
-    pub fn admits_pods(&self) -> bool {
-        matches!(self.reason, "Allowed" | "NoTunDevice" | "HostNetwork")
-    }
+/// Whether pods get a member at all, be it not every one.
+pub fn admits_pods(allowed: &Finding) -> bool {
+    matches!(allowed.reason, "Allowed" | "NoTunDevice" | "HostNetwork")
 }
 
 /// Judges the circumstances; what concerns every pod comes first.
-pub fn allowed(circumstances: &Circumstances<'_>) -> Allowed {
-    let not = |reason, message| Allowed {
-        holds: false,
-        reason,
-        message,
-    };
-    let fine = |reason, message: &str| Allowed {
-        holds: true,
-        reason,
-        message: message.to_owned(),
-    };
+pub fn allowed(circumstances: &Circumstances<'_>) -> Finding {
+    let not = |reason, message: String| Finding::new(INJECTION_ALLOWED, false, reason, message);
+    let fine = |reason, message: &str| Finding::new(INJECTION_ALLOWED, true, reason, message);
     if !circumstances.about_pods {
         return fine("Allowed", "no pod takes part by this GroupMember");
     }
     if let Some(namespace) = circumstances.namespace {
         let value = |label: &str| namespace.get(label).map(String::as_str);
         if value(labels::INJECTION) != Some(labels::ENABLED) {
-            return not(
-                "WebhookDisabled",
-                format!(
-                    "the namespace has no label `{}: {}`: its pods get no sidecar",
-                    labels::INJECTION,
-                    labels::ENABLED
-                ),
+            let message = format!(
+                "the namespace has no label `{}: {}`: its pods get no sidecar",
+                labels::INJECTION,
+                labels::ENABLED
             );
+            return not("WebhookDisabled", message);
         }
         if let Some(level @ ("baseline" | "restricted")) = value(POD_SECURITY)
             && !circumstances.on_node
         {
-            return not(
-                "PodSecurityForbids",
-                format!(
-                    "the namespace enforces pod security level '{level}', which forbids the capability NET_ADMIN that a sidecar needs; set `placement: Node` in the GroupMember, or '{POD_SECURITY}: privileged'"
-                ),
+            let message = format!(
+                "the namespace enforces pod security level '{level}', which forbids the capability NET_ADMIN that a sidecar needs; set `placement: Node` in the GroupMember, or '{POD_SECURITY}: privileged'"
             );
+            return not("PodSecurityForbids", message);
         }
     }
     if circumstances.on_node && !circumstances.node_agents {
         return not("NoNodeAgent", super::NO_NODE_AGENT.to_owned());
     }
     if circumstances.no_tun_device > 0 {
-        return not(
-            "NoTunDevice",
-            format!(
-                "{} found no TUN device; the node must have /dev/net/tun and the container runtime must let it be opened",
-                pods(circumstances.no_tun_device)
-            ),
+        let message = format!(
+            "{} found no TUN device; the node must have /dev/net/tun and the container runtime must let it be opened",
+            pods(circumstances.no_tun_device)
         );
+        return not("NoTunDevice", message);
     }
     if circumstances.host_network > 0 {
-        return not(
-            "HostNetwork",
-            format!(
-                "{} in the network of a node, without a sidecar: what they send is not encrypted; if that is meant, label them `{}: {}`",
-                pods(circumstances.host_network),
-                labels::INJECT,
-                labels::DISABLED
-            ),
+        let message = format!(
+            "{} in the network of a node, without a sidecar: what they send is not encrypted; if that is meant, label them `{}: {}`",
+            pods(circumstances.host_network),
+            labels::INJECT,
+            labels::DISABLED
         );
+        return not("HostNetwork", message);
     }
     if !circumstances.webhook {
-        return fine(
-            "Manual",
-            "the admission webhook does not run: only pods whose manifests have the sidecar take part",
-        );
+        let message = "the admission webhook does not run: only pods whose manifests have the sidecar take part";
+        return fine("Manual", message);
     }
     fine("Allowed", "pods that are created get a sidecar")
 }
@@ -158,12 +132,15 @@ mod tests {
             };
             let found = allowed(&circumstances);
             assert_eq!(found.reason, expected);
-            assert_eq!(found.holds, ["Allowed", "Manual"].contains(&expected));
+            assert_eq!(
+                found.holds,
+                ["Allowed", "Manual"].contains(&expected).into()
+            );
             let of_gateway = allowed(&Circumstances {
                 about_pods: false,
                 ..circumstances
             });
-            assert!(of_gateway.holds, "{of_gateway:?}");
+            assert_eq!(of_gateway.holds, true.into(), "{of_gateway:?}");
             let on_node = |node_agents| {
                 let circumstances = Circumstances {
                     on_node: true,

@@ -17,10 +17,11 @@ use std::collections::BTreeMap;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use serde_json::Value;
 
+use crate::lists::join;
 use crate::selection::{self, PodLabels, Selectors, takes_part};
 use crate::{fingerprint, labels};
 
-pub use allowed::{Allowed, Circumstances, allowed};
+pub use allowed::{Circumstances, admits_pods, allowed};
 pub use conflict::{Conflict, conflict};
 pub use joining::{Joined, joined};
 pub use on_node::{joining, leaving};
@@ -165,11 +166,8 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
         strings(pod, "/metadata/labels"),
         strings(pod, "/metadata/annotations"),
     ) else {
-        return refuse(
-            Reason::Malformed,
-            "`metadata.labels` and `metadata.annotations` must be maps of strings",
-            &[],
-        );
+        let message = "`metadata.labels` and `metadata.annotations` must be maps of strings";
+        return refuse(Reason::Malformed, message, &[]);
     };
     let is_list = |place: &str| match pod.pointer(place) {
         None | Some(Value::Null | Value::Array(_)) => true,
@@ -179,11 +177,8 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
         || !is_list("/spec/initContainers")
         || !is_list("/spec/volumes")
     {
-        return refuse(
-            Reason::Malformed,
-            "`spec` must be an object, `initContainers` and `volumes` lists",
-            &[],
-        );
+        let message = "`spec` must be an object, `initContainers` and `volumes` lists";
+        return refuse(Reason::Malformed, message, &[]);
     }
     let pod_labels = PodLabels {
         labels: &own_labels,
@@ -214,18 +209,17 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
         return refuse(reason, conflict, &members);
     }
     if on_node::is_wanted(&members) {
-        return if template.node_agents {
-            inject_on_node(pod, &members, template)
-        } else {
-            refuse(Reason::NoNodeAgent, NO_NODE_AGENT, &members)
-        };
-    }
-    if template.tun == TunDevice::HostPath && is(pod, "/spec/hostUsers", false) {
-        return refuse(
-            Reason::UserNamespace,
-            "the node's /dev/net/tun cannot be mounted into a pod with `hostUsers: false`; install the operator with `injection.tunDevice` set to `Runtime` or to the resource of a device plugin",
+        if !template.node_agents {
+            return refuse(Reason::NoNodeAgent, NO_NODE_AGENT, &members);
+        }
+        return inject(
+            on_node::additions(pod, &members, &template.version),
             &members,
         );
+    }
+    if template.tun == TunDevice::HostPath && is(pod, "/spec/hostUsers", false) {
+        let message = "the node's /dev/net/tun cannot be mounted into a pod with `hostUsers: false`; install the operator with `injection.tunDevice` set to `Runtime` or to the resource of a device plugin";
+        return refuse(Reason::UserNamespace, message, &members);
     }
     if let Some((container, volume)) = sidecar::borrower(pod) {
         let message = format!(
@@ -242,18 +236,13 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
         };
     }
     match patch::additions(pod, &members, catalog, template) {
-        Ok(patch) => Decision::Inject(Injection {
-            patch,
-            members: names(&members),
-            warnings: sidecar::warnings(&members),
-        }),
+        Ok(patch) => inject(patch, &members),
         Err(taken) => refuse(Reason::NameTaken, taken, &members),
     }
 }
 
-/// The pod gets its member from the agent of its node.
-fn inject_on_node(pod: &Value, members: &[&GroupMember], template: &Template) -> Decision {
-    let patch = on_node::additions(pod, members, &template.version);
+/// A pod to which nothing is to be added has its member already.
+fn inject(patch: Vec<Addition>, members: &[&GroupMember]) -> Decision {
     if patch.is_empty() {
         return Decision::AlreadyInjected;
     }
@@ -276,7 +265,8 @@ fn outsider(
             "no sidecar: the kubelet made this pod from a file; its traffic is not encrypted (GroupMember {})",
             names(members).join(", ")
         );
-        return Some(skip(Reason::MirrorPod, message, members, Vec::new()));
+        let (notice, patch) = (notice(Reason::MirrorPod, message, members), Vec::new());
+        return Some(Decision::Skip { notice, patch });
     }
     if is(pod, "/spec/hostNetwork", true) {
         let message = format!(
@@ -284,19 +274,17 @@ fn outsider(
             names(members).join(", ")
         );
         let patch = patch::mark_outsider(pod, members);
-        return Some(skip(Reason::HostNetwork, message, members, patch));
+        let notice = notice(Reason::HostNetwork, message, members);
+        return Some(Decision::Skip { notice, patch });
     }
     let windows = |place: &str| pod.pointer(place).and_then(Value::as_str) == Some("windows");
     if windows("/spec/os/name") || windows("/spec/nodeSelector/kubernetes.io~1os") {
-        return Some(refuse(
-            Reason::Windows,
-            format!(
-                "there is no sidecar for Windows; label the pod `{}: {}` to run it without encryption",
-                labels::INJECT,
-                labels::DISABLED
-            ),
-            members,
-        ));
+        let message = format!(
+            "there is no sidecar for Windows; label the pod `{}: {}` to run it without encryption",
+            labels::INJECT,
+            labels::DISABLED
+        );
+        return Some(refuse(Reason::Windows, message, members));
     }
     None
 }
@@ -306,28 +294,16 @@ fn is(pod: &Value, place: &str, stated: bool) -> bool {
     pod.pointer(place).and_then(Value::as_bool) == Some(stated)
 }
 
-fn skip(
-    reason: Reason,
-    message: String,
-    members: &[&GroupMember],
-    patch: Vec<Addition>,
-) -> Decision {
-    Decision::Skip {
-        notice: Notice {
-            reason,
-            message,
-            members: names(members),
-        },
-        patch,
-    }
+fn refuse(reason: Reason, message: impl ToString, members: &[&GroupMember]) -> Decision {
+    Decision::Refuse(notice(reason, message, members))
 }
 
-fn refuse(reason: Reason, message: impl ToString, members: &[&GroupMember]) -> Decision {
-    Decision::Refuse(Notice {
+fn notice(reason: Reason, message: impl ToString, members: &[&GroupMember]) -> Notice {
+    Notice {
         reason,
         message: message.to_string(),
         members: names(members),
-    })
+    }
 }
 
 fn names(members: &[&GroupMember]) -> Vec<String> {
@@ -352,10 +328,9 @@ fn strings(pod: &Value, place: &str) -> Option<BTreeMap<String, String>> {
 /// The value of the annotation that says what was put in: names of the members, hash of what was added, version.
 fn record(members: &[String], content: &Value, version: &str) -> String {
     // Written by hand, so that the order of the fields depends on nothing.
-    let members: Vec<String> = members.iter().map(|name| format!("\"{name}\"")).collect();
     format!(
         "{{\"members\":[{}],\"template\":\"{}\",\"version\":\"{version}\"}}",
-        members.join(","),
+        join(members.iter().map(|name| format!("\"{name}\"")), ","),
         fingerprint::of(content)
     )
 }

@@ -1,5 +1,6 @@
 //! One change to a GroupMember, and what it does to all the pods it chooses and to no others.
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 
 use crate::support::{group, load, member};
@@ -21,12 +22,12 @@ fn of_pod(objects: &Manifests, place: usize, pod: usize) -> WatchAnswer {
         .collect();
     let register = [IpAddr::from([10, 96, 0, 20])];
     let membership = Membership {
-        member: &objects.members[place],
+        member: Cow::Borrowed(&objects.members[place]),
         group: &objects.groups[0],
         host: &objects.groups[0],
-        key_servers: &key_servers,
-        register: &register,
-        receivers: &[],
+        key_servers,
+        register: register.into(),
+        receivers: Vec::new(),
     };
     let name = format!("web-{pod}");
     let identity = PodIdentity {

@@ -2,16 +2,15 @@
 
 use crds::v1alpha1::GetVpnGroup;
 use k8s_openapi::api::core::v1::Secret;
-use kube::Api;
 use operator_core::key_server::admission::faults;
 use operator_core::key_server::build::secrets::TLS_CERTIFICATE;
 use operator_core::key_server::inputs::{Certificate, Inputs};
 use zeroize::Zeroizing;
 
 use super::key_server_set::Fault;
+use crate::api;
 use crate::authority::present;
 use crate::controllers::worker::Worker;
-use crate::error::Doing as _;
 
 /// What is not admitted and served all the same, by object, as in installations of earlier versions.
 /// Errors: The first fault where groups are kept to what is admitted.
@@ -34,7 +33,7 @@ pub(super) async fn validate(
     }
     let remarks = found.into_iter();
     Ok(remarks
-        .map(|fault| (fault.name, format!("{}: {}", fault.field, fault.message)))
+        .map(|fault| (fault.name.clone(), fault.fault()))
         .collect())
 }
 
@@ -44,11 +43,8 @@ async fn certified(
     namespace: &str,
     name: &str,
 ) -> Result<Option<Vec<String>>, Fault> {
-    let secrets: Api<Secret> = Api::namespaced(worker.context.client.clone(), namespace);
-    let found = secrets
-        .get_opt(name)
-        .await
-        .doing(|| format!("read Secret {namespace}/{name}"))?;
+    let found: Option<Secret> =
+        api::read(&worker.context.client, "Secret", namespace, name).await?;
     let mut names = None;
     for (entry, value) in found.and_then(|found| found.data).unwrap_or_default() {
         let value = Zeroizing::new(value.0);

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crds::admin::client::Client;
 use crds::admin::request::DepartedRequest;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
@@ -12,48 +11,45 @@ use kube::Api;
 use operator_core::group_member::departures::without_pod;
 use operator_core::group_member::pods::{has_departed, has_ended};
 
-use crate::controllers::worker::{Memory, Worker};
+use super::program::Primary;
+use crate::controllers::worker::Worker;
 use crate::observations::Rows;
 
 /// Pods that are looked for at once. The others wait for the next look at the group.
 const MOST_AT_ONCE: usize = 100;
 
-/// The listed members without those that the key servers now know to be gone. What fails is done with the next look at the
-/// group.
-pub(super) async fn report(
-    worker: &Worker,
-    namespace: &str,
-    group: &str,
-    client: &Client,
-    rows: Arc<Rows>,
-    memory: &mut Memory,
-) -> Arc<Rows> {
-    let registration_ids = departed(worker, namespace, &rows, &memory.pods).await;
-    if registration_ids.is_empty() {
-        return rows;
-    }
-    let request = DepartedRequest { registration_ids };
-    if let Err(error) = client.departed(group, &request).await {
-        tracing::warn!(
+impl Primary<'_> {
+    /// The listed members without those that the key servers now know to be gone. What fails is done with the next look at the
+    /// group.
+    pub(super) async fn report_departures(&mut self, rows: Arc<Rows>) -> Arc<Rows> {
+        let (namespace, group) = (self.namespace, self.name);
+        let registration_ids = departed(self.worker, namespace, &rows, &self.memory.pods).await;
+        if registration_ids.is_empty() {
+            return rows;
+        }
+        let request = DepartedRequest { registration_ids };
+        if let Err(error) = self.client.departed(group, &request).await {
+            tracing::warn!(
+                namespace,
+                group,
+                %error,
+                "cannot tell the key servers about members whose pods are gone; retrying"
+            );
+            return rows;
+        }
+        let registration_ids = request.registration_ids;
+        tracing::info!(
             namespace,
             group,
-            %error,
-            "cannot tell the key servers about members whose pods are gone; retrying"
+            members = registration_ids.len(),
+            "told the key servers about members whose pods are gone"
         );
-        return rows;
+        // The list may be old: a later pod of the same name may have registered since.
+        self.memory.members_listed = None;
+        let mut others = Arc::unwrap_or_clone(rows);
+        others.retain(|_, row| !registration_ids.contains(&row.registration_id));
+        Arc::new(others)
     }
-    let registration_ids = request.registration_ids;
-    tracing::info!(
-        namespace,
-        group,
-        members = registration_ids.len(),
-        "told the key servers about members whose pods are gone"
-    );
-    // The list may be old: a later pod of the same name may have registered since.
-    memory.members_listed = None;
-    let mut others = Arc::unwrap_or_clone(rows);
-    others.retain(|_, row| !registration_ids.contains(&row.registration_id));
-    Arc::new(others)
 }
 
 /// Registration IDs of members whose pods are gone.

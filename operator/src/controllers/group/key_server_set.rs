@@ -5,7 +5,7 @@ use std::time::Duration;
 use crds::v1alpha1::GetVpnGroup;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
-use kube::api::{DeleteParams, Patch, PatchParams, Preconditions, PropagationPolicy};
+use kube::api::DeleteParams;
 use kube::{Api, Client, ResourceExt};
 use operator_core::fingerprint;
 use operator_core::key_server::build::{self, objects, with_claims_of, with_replicas};
@@ -13,14 +13,16 @@ use operator_core::key_server::inputs::Inputs;
 use operator_core::key_server::observed::Observed;
 use operator_core::key_server::ownership::{Foreign, is_claim_of};
 use operator_core::key_server::rollout::{Goal, Plan, Step, Waiting, plan};
+use operator_core::key_server::status::was_formed;
 use operator_core::key_server::storage::{self, StorageStep};
 use operator_core::names;
 use serde_json::json;
 
 use super::admission;
+use crate::api;
 use crate::apply::aside;
 use crate::controllers::worker::{Memory, Worker};
-use crate::error::{Doing as _, Error};
+use crate::error::{Asking as _, Doing as _, Error};
 use crate::fetch;
 use crate::key_servers::Dialled;
 use crate::metrics::StepLabel;
@@ -96,7 +98,7 @@ pub(super) async fn reconcile(
     let period = if calm { SECRETS } else { SECRETS_AWAITED };
     let mut foreign = secrets(worker, &inputs, &state.observed, period, memory).await?;
     let objects = objects(&inputs);
-    apply_owned(worker, &inputs, &objects, &mut foreign).await?;
+    apply_owned(worker, &objects, &mut foreign).await?;
     if seen.is_err() {
         // The authorities of a new group were made just now.
         observe(worker, &namespace, &group, state).await?;
@@ -176,19 +178,17 @@ async fn secrets(
 /// Everything but the StatefulSet. What is somebody else's is added to `foreign`.
 async fn apply_owned(
     worker: &Worker,
-    inputs: &Inputs,
     objects: &build::Objects,
     foreign: &mut Vec<Foreign>,
 ) -> Result<(), Error> {
     let owned = &worker.context.stores.owned;
-    let (namespace, applier) = (&inputs.namespace, &worker.applier);
     macro_rules! ensure {
-        ($object:expr, $store:expr) => {{
-            let present = $store.get(namespace, &$object.name_any());
-            let present = present.as_deref().map(|object| &object.metadata);
-            let applied = applier.ensure(&$object, present).await;
-            aside(foreign, applied.map(drop))?;
-        }};
+        ($object:expr, $store:expr) => {
+            aside(
+                foreign,
+                worker.applier.ensure_watched(&$object, &$store).await,
+            )?
+        };
     }
     ensure!(objects.service_account, owned.service_accounts);
     ensure!(objects.config_map, owned.config_maps);
@@ -200,10 +200,6 @@ async fn apply_owned(
 }
 
 fn goal(host: &GetVpnGroup, inputs: &Inputs, observed: &Observed, memory: &mut Memory) -> Goal {
-    let known = host
-        .status
-        .as_ref()
-        .and_then(|status| status.key_servers.as_ref());
     let present = runtime::clock::now();
     if observed.primary().is_some() {
         memory.leaderless_since = None;
@@ -213,7 +209,7 @@ fn goal(host: &GetVpnGroup, inputs: &Inputs, observed: &Observed, memory: &mut M
     Goal {
         replicas: inputs.replicas,
         template_hash: build::template_hash(inputs),
-        formed: known.is_some_and(|known| known.term.is_some()),
+        formed: host.status.as_ref().is_some_and(was_formed),
         kept: 0,
         leaderless: memory
             .leaderless_since
@@ -288,9 +284,7 @@ async fn grow(worker: &Worker, inputs: &Inputs, claims: &[String]) -> Result<(),
             "metadata": { "resourceVersion": claim.metadata.resource_version },
             "spec": { "resources": { "requests": { "storage": size } } },
         });
-        api.patch(name, &PatchParams::default(), &Patch::Merge(&patch))
-            .await
-            .doing(what)?;
+        api::merge(&api, name, patch).await.doing(what)?;
         tracing::info!(namespace, claim = name, size, "expanding a volume");
     }
     Ok(())
@@ -300,20 +294,8 @@ async fn grow(worker: &Worker, inputs: &Inputs, claims: &[String]) -> Result<(),
 async fn recreate(worker: &Worker, inputs: &Inputs, uid: String) -> Result<(), Error> {
     let (namespace, name) = (&inputs.namespace, names::key_servers(&inputs.group));
     let api: Api<StatefulSet> = Api::namespaced(worker.context.client.clone(), namespace);
-    let parameters = DeleteParams {
-        propagation_policy: Some(PropagationPolicy::Orphan),
-        preconditions: Some(Preconditions {
-            uid: Some(uid),
-            ..Preconditions::default()
-        }),
-        ..DeleteParams::default()
-    };
-    match api.delete(&name, &parameters).await {
-        Ok(_) => Ok(()),
-        // It is gone, or another one is there already.
-        Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
-        Err(error) => Err(error).doing(|| format!("make StatefulSet {namespace}/{name} again")),
-    }
+    let deleted = api::delete(&api, &name, Some(uid), DeleteParams::orphan()).await;
+    deleted.doing(|| format!("make StatefulSet {namespace}/{name} again"))
 }
 
 async fn stateful_set(
@@ -336,20 +318,11 @@ async fn stateful_set(
         .and_then(|present| present.spec.as_ref()?.replicas);
     let before = usize::try_from(replicas.unwrap_or(0)).unwrap_or(0);
     // A new key server takes whichever claim has the name of its own, and deletes it in the end.
-    let client = &worker.context.client;
-    fetch::claims_are_free(
-        client,
-        &inputs.namespace,
-        &inputs.group,
-        before..next.replicas,
-    )
-    .await?;
+    let (client, new) = (&worker.context.client, before..next.replicas);
+    fetch::claims_are_free(client, &inputs.namespace, &inputs.group, new).await?;
     let wanted = with_replicas(wanted, next.replicas);
-    worker
-        .applier
-        .ensure(&wanted, present.as_deref().map(|set| &set.metadata))
-        .await?;
-    Ok(())
+    let present = present.as_deref().map(|set| &set.metadata);
+    worker.applier.ensure(&wanted, present).await.map(drop)
 }
 
 async fn execute_step(
@@ -369,53 +342,29 @@ async fn execute_step(
     match step {
         Step::Rest | Step::Wait(_) => {}
         Step::HandOver(_) | Step::Remove(_) => {
-            let Some(client) = primary(state) else {
+            let dialled = state.dialled.as_ref();
+            let Some((_, client)) = dialled.and_then(|it| it.primary(&state.observed)) else {
                 return Ok(());
             };
-            let (what, result) = if let Step::Remove(ordinal) = step {
+            if let Step::Remove(ordinal) = step {
                 let name = names::pod(group, *ordinal);
-                let result = client.remove_peer(&name).await;
-                (format!("take key server {name} out"), result)
+                let removed = client.remove_peer(&name).await;
+                removed.asking(&format!("take key server {name} out"))?;
             } else {
-                let result = client.step_down().await;
-                ("hand leadership on".to_owned(), result)
-            };
-            result.map_err(|source| Error::KeyServer { what, source })?;
+                client.step_down().await.asking("hand leadership on")?;
+            }
         }
         Step::Replace { ordinal, uid } => {
             let name = names::pod(group, *ordinal);
-            let api: Api<Pod> = Api::namespaced(worker.context.client.clone(), namespace);
-            let parameters = DeleteParams {
-                preconditions: Some(Preconditions {
-                    uid: Some(uid.clone()),
-                    ..Preconditions::default()
-                }),
-                ..DeleteParams::default()
-            };
-            match api.delete(&name, &parameters).await {
-                Ok(_) => {}
-                // It went by itself.
-                Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => {}
-                Err(error) => {
-                    return Err(error).doing(|| format!("replace pod {namespace}/{name}"));
-                }
-            }
+            let pods: Api<Pod> = Api::namespaced(worker.context.client.clone(), namespace);
+            let deleted =
+                api::delete(&pods, &name, Some(uid.clone()), DeleteParams::default()).await;
+            deleted.doing(|| format!("replace pod {namespace}/{name}"))?;
         }
     }
-    worker
-        .context
-        .metrics
-        .steps
-        .get_or_create(&StepLabel { step: label })
-        .inc();
+    let steps = &worker.context.metrics.steps;
+    steps.get_or_create(&StepLabel { step: label }).inc();
     Ok(())
-}
-
-/// A client for changes at the primary.
-pub(super) fn primary(state: &SetState) -> Option<crds::admin::client::Client> {
-    let (ordinal, _) = state.observed.primary()?;
-    let pod = state.observed.pods.get(&ordinal)?;
-    state.dialled.as_ref()?.client(ordinal, pod)
 }
 
 #[cfg(test)]

@@ -1,27 +1,26 @@
 //! Gives key servers the policy of a group, hands rekey requests and signing keys on, and asks for members.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crds::admin::client::{Client, ClientError};
 use crds::admin::error::ErrorCode;
 use crds::admin::request::{RekeyRequest, SigningKeyImportRequest, SigningKeyRotationRequest};
-use crds::admin::status::GroupStatus;
+use crds::admin::status::{GroupStatus, MemberRow};
 use crds::policy::GroupPolicy;
 use crds::v1alpha1::{EvictedStatus, GetVpnGroup, SigningKeySource};
 use k8s_openapi::api::core::v1::Secret;
-use kube::{Api, ResourceExt};
+use kube::ResourceExt;
 use operator_core::key_server::observed::Observed;
 use operator_core::key_server::status::{rekey_request, rotation_due};
 use operator_core::{labels, names, policy};
-use zeroize::Zeroizing;
 
-use super::{departures, evictions};
-use crate::controllers::worker::{Memory, Worker, now};
-use crate::error::{Doing as _, Error};
+use crate::api;
+use crate::controllers::worker::{Memory, Worker};
+use crate::error::{Asking as _, Error};
 use crate::key_servers::Dialled;
 use crate::observations::Rows;
+use crate::status::now;
 
 /// How often members are listed when their number and their keys are as before.
 const LISTING: Duration = Duration::from_secs(60);
@@ -58,62 +57,49 @@ pub(super) async fn program(
     done: &mut Programmed,
 ) -> Result<(), Error> {
     let (own, name) = (group.namespace().unwrap_or_default(), group.name_any());
-    let Some((ordinal, client)) = primary(dialled, observed) else {
+    let Some((ordinal, client)) = dialled.primary(observed) else {
         return Ok(());
     };
     // Members stay known when a question fails.
     done.rows = worker.observations.get(&own, &name);
+    let mut primary = Primary {
+        worker,
+        group,
+        namespace: &own,
+        name: &name,
+        client,
+        memory,
+    };
     if let Some(wanted) = wanted {
-        match push_policy(
-            worker,
-            &client,
-            wanted,
-            view(observed, ordinal, &name),
-            memory,
-        )
-        .await?
-        {
-            Pushed::Same => done.in_force = Some(true),
-            Pushed::Taken(view) => {
-                done.in_force = Some(true);
-                replace_view(observed, ordinal, *view);
-            }
-            Pushed::Refused(message) => {
-                done.in_force = Some(false);
-                done.refused = Some(message);
-            }
+        let pushed = primary
+            .push_policy(wanted, view(observed, ordinal, &name))
+            .await?;
+        done.in_force = Some(!matches!(pushed, Pushed::Refused(_)));
+        match pushed {
+            Pushed::Same => {}
+            Pushed::Taken(view) => replace_view(observed, ordinal, *view),
+            Pushed::Refused(message) => done.refused = Some(message),
         }
     }
     let Some(view) = view(observed, ordinal, &name).cloned() else {
         done.rows = None;
         return Ok(());
     };
-    let formation = formation(observed, ordinal);
+    let server = observed.servers.get(&ordinal);
+    let formation = server.and_then(|server| server.formation.clone());
     // Before members come that were evicted.
-    evictions::restore(group, &client, formation.as_deref()).await?;
-    done.signing_key_fault = signing_key(worker, group, &client, &view, memory).await?;
-    done.handled_rekey_request = rekey(group, &client, memory).await?;
-    let listed = rows(worker, group, &client, &view, memory).await?;
-    done.evicted = evictions::list(&name, &client, formation, memory).await?;
-    done.rows = Some(departures::report(worker, &own, &name, &client, listed, memory).await);
+    primary.restore_evictions(formation.as_deref()).await?;
+    done.signing_key_fault = primary.signing_key(&view).await?;
+    done.handled_rekey_request = primary.rekey().await?;
+    let listed = primary.rows(&view).await?;
+    done.evicted = primary.evicted(formation).await?;
+    done.rows = Some(primary.report_departures(listed).await);
     Ok(())
-}
-
-/// The primary among those that answered, and a client for it.
-fn primary(dialled: &Dialled, observed: &Observed) -> Option<(usize, Client)> {
-    let (ordinal, _) = observed.primary()?;
-    let pod = observed.pods.get(&ordinal)?;
-    Some((ordinal, dialled.client(ordinal, pod)?))
 }
 
 fn view<'a>(observed: &'a Observed, ordinal: usize, name: &str) -> Option<&'a GroupStatus> {
     let server = observed.servers.get(&ordinal)?;
     server.groups.iter().find(|group| group.name == name)
-}
-
-/// Name of the state that the key server holds.
-fn formation(observed: &Observed, ordinal: usize) -> Option<String> {
-    observed.servers.get(&ordinal)?.formation.clone()
 }
 
 fn replace_view(observed: &mut Observed, ordinal: usize, view: GroupStatus) {
@@ -130,167 +116,169 @@ enum Pushed {
     Refused(String),
 }
 
-/// Gives the policy unless the key servers have it.
-async fn push_policy(
-    worker: &Worker,
-    client: &Client,
-    wanted: &GroupPolicy,
-    view: Option<&GroupStatus>,
-    memory: &mut Memory,
-) -> Result<Pushed, Error> {
-    let revision = policy::revision(wanted);
-    if let Some(view) = view {
-        let known = memory
-            .in_force
-            .as_ref()
-            .is_some_and(|(number, name)| *number == view.policy_revision && *name == revision);
-        if known {
-            return Ok(Pushed::Same);
+/// The primary key server, asked about one group.
+pub(super) struct Primary<'a> {
+    pub(super) worker: &'a Worker,
+    pub(super) group: &'a GetVpnGroup,
+    pub(super) namespace: &'a str,
+    pub(super) name: &'a str,
+    pub(super) client: Client,
+    pub(super) memory: &'a mut Memory,
+}
+
+impl Primary<'_> {
+    /// Gives the policy unless the key servers have it.
+    async fn push_policy(
+        &mut self,
+        wanted: &GroupPolicy,
+        view: Option<&GroupStatus>,
+    ) -> Result<Pushed, Error> {
+        let revision = policy::revision(wanted);
+        if let Some(view) = view {
+            let in_force = Some((view.policy_revision, revision.clone()));
+            if self.memory.in_force == in_force {
+                return Ok(Pushed::Same);
+            }
+            let held = self.client.policy(&wanted.name).await;
+            if held.asking("read the policy of the key servers")? == *wanted {
+                self.memory.in_force = in_force;
+                return Ok(Pushed::Same);
+            }
         }
-        let held = client
-            .policy(&wanted.name)
-            .await
-            .map_err(|source| asking("read the policy of the key servers", source))?;
-        if held == *wanted {
-            memory.in_force = Some((view.policy_revision, revision));
-            return Ok(Pushed::Same);
-        }
+        let view = match self.client.put_group(wanted).await {
+            Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::InvalidPolicy => {
+                return Ok(Pushed::Refused(body.message));
+            }
+            other => other.asking("give the key servers the policy")?,
+        };
+        tracing::info!(
+            group = wanted.name,
+            revision,
+            "the key servers accepted the policy"
+        );
+        self.worker.context.metrics.policies.inc();
+        self.memory.in_force = Some((view.policy_revision, revision));
+        Ok(Pushed::Taken(Box::new(view)))
     }
-    match client.put_group(wanted).await {
-        Ok(view) => {
-            tracing::info!(
-                group = wanted.name,
-                revision,
-                "the key servers accepted the policy"
+
+    /// Sees that the key of the Secret is the one that signs.
+    async fn signing_key(
+        &mut self,
+        view: &GroupStatus,
+    ) -> Result<Option<(&'static str, String)>, Error> {
+        let wanted = &self.group.spec.rekey.signing_key;
+        if wanted.source == SigningKeySource::Generated {
+            self.rotate(view).await?;
+        }
+        let (SigningKeySource::Secret, Some(reference)) = (wanted.source, &wanted.secret_ref)
+        else {
+            return Ok(None);
+        };
+        let client = &self.worker.context.client;
+        let found = api::read::<Secret>(client, "Secret", self.namespace, &reference.name).await?;
+        let Some(secret) = found else {
+            let message = format!(
+                "there is no Secret `{}`; make one with `{SIGNING_KEY}` (encrypted PKCS#8) and `{PASSPHRASE}`",
+                reference.name
             );
-            worker.context.metrics.policies.inc();
-            memory.in_force = Some((view.policy_revision, revision));
-            Ok(Pushed::Taken(Box::new(view)))
+            return Ok(Some(("SecretNotFound", message)));
+        };
+        let version = secret.resource_version();
+        // One that members are being told of is as good as there.
+        let held = view.next_signing_key.as_ref().or(view.signing_key.as_ref());
+        let fingerprint = held.map(|key| key.fingerprint.clone());
+        let seen = Some((version, fingerprint));
+        if self.memory.signing_key == seen {
+            return Ok(None);
         }
-        Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::InvalidPolicy => {
-            Ok(Pushed::Refused(body.message))
+        let text = |entry| api::text(&secret, entry);
+        let (Some(pem), Some(passphrase)) = (text(SIGNING_KEY), text(PASSPHRASE)) else {
+            let message = format!(
+                "Secret `{}` needs the entries `{SIGNING_KEY}` (encrypted PKCS#8 in PEM) and `{PASSPHRASE}`",
+                reference.name
+            );
+            return Ok(Some(("InvalidSecret", message)));
+        };
+        let request = SigningKeyImportRequest {
+            label: reference.name.clone(),
+            encrypted_pem: pem.to_string(),
+            passphrase: passphrase.trim_end_matches(['\r', '\n']).to_owned(),
+            // Another key of this name is never replaced without somebody's word.
+            overwrite: false,
+        };
+        match self.client.import_signing_key(self.name, &request).await {
+            Err(ClientError::Refused { body, .. })
+                if body.code == ErrorCode::SigningKeyConflict =>
+            {
+                Ok(Some(("SecretConflict", body.message)))
+            }
+            Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::InvalidSigningKey => {
+                Ok(Some(("InvalidSecret", body.message)))
+            }
+            other => {
+                let key = other.asking("import the signing key")?;
+                self.memory.signing_key = seen.map(|(version, _)| (version, Some(key.fingerprint)));
+                Ok(None)
+            }
         }
-        Err(source) => Err(asking("give the key servers the policy", source)),
     }
-}
 
-/// Sees that the key of the Secret is the one that signs.
-async fn signing_key(
-    worker: &Worker,
-    group: &GetVpnGroup,
-    client: &Client,
-    view: &GroupStatus,
-    memory: &mut Memory,
-) -> Result<Option<(&'static str, String)>, Error> {
-    let wanted = &group.spec.rekey.signing_key;
-    if wanted.source == SigningKeySource::Generated {
-        rotate(group, client, view).await?;
-    }
-    let (SigningKeySource::Secret, Some(reference)) = (wanted.source, &wanted.secret_ref) else {
-        return Ok(None);
-    };
-    let own = group.namespace().unwrap_or_default();
-    let api: Api<Secret> = Api::namespaced(worker.context.client.clone(), &own);
-    let found = api
-        .get_opt(&reference.name)
-        .await
-        .doing(|| format!("read Secret {own}/{}", reference.name))?;
-    let Some(secret) = found else {
-        let message = format!(
-            "there is no Secret `{}`; make one with `{SIGNING_KEY}` (encrypted PKCS#8) and `{PASSPHRASE}`",
-            reference.name
+    /// Replaces a generated key that is older than the group wants. Its age is counted from when its fingerprint was first
+    /// seen, which the status keeps.
+    async fn rotate(&self, view: &GroupStatus) -> Result<(), Error> {
+        let status = self.group.status.as_ref();
+        let known = status.and_then(|status| status.signing_key.as_ref());
+        let days = self.group.spec.rekey.signing_key.rotation_period_days;
+        let present = view.signing_key.as_ref().map(|key| &*key.fingerprint);
+        let under_way = view.next_signing_key.is_some();
+        if under_way || !known.is_some_and(|known| rotation_due(known, days, present, &now())) {
+            return Ok(());
+        }
+        let request = SigningKeyRotationRequest::default();
+        let rotated = self.client.rotate_signing_key(self.name, &request).await;
+        let key = rotated.asking("replace the signing key")?;
+        tracing::info!(
+            group = self.name,
+            label = key.label,
+            fingerprint = key.fingerprint,
+            "the signing key reached its maximum age and is rotated"
         );
-        return Ok(Some(("SecretNotFound", message)));
-    };
-    let version = secret.resource_version();
-    // One that members are being told of is as good as there.
-    let held = view.next_signing_key.as_ref().or(view.signing_key.as_ref());
-    let fingerprint = held.map(|key| key.fingerprint.clone());
-    let seen = Some((version, fingerprint));
-    if memory.signing_key == seen {
-        return Ok(None);
+        Ok(())
     }
-    let text = |entry: &str| {
-        let value = secret.data.as_ref()?.get(entry)?;
-        String::from_utf8(value.0.clone()).ok().map(Zeroizing::new)
-    };
-    let (Some(pem), Some(passphrase)) = (text(SIGNING_KEY), text(PASSPHRASE)) else {
-        let message = format!(
-            "Secret `{}` needs the entries `{SIGNING_KEY}` (encrypted PKCS#8 in PEM) and `{PASSPHRASE}`",
-            reference.name
-        );
-        return Ok(Some(("InvalidSecret", message)));
-    };
-    let request = SigningKeyImportRequest {
-        label: reference.name.clone(),
-        encrypted_pem: pem.to_string(),
-        passphrase: passphrase.trim_end_matches(['\r', '\n']).to_owned(),
-        // Another key of this name is never replaced without somebody's word.
-        overwrite: false,
-    };
-    match client.import_signing_key(&group.name_any(), &request).await {
-        Ok(key) => {
-            memory.signing_key = seen.map(|(version, _)| (version, Some(key.fingerprint)));
-            Ok(None)
-        }
-        Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::SigningKeyConflict => {
-            Ok(Some(("SecretConflict", body.message)))
-        }
-        Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::InvalidSigningKey => {
-            Ok(Some(("InvalidSecret", body.message)))
-        }
-        Err(source) => Err(asking("import the signing key", source)),
-    }
-}
 
-/// Replaces a generated key that is older than the group wants. Its age is counted from when its fingerprint was first
-/// seen, which the status keeps.
-async fn rotate(group: &GetVpnGroup, client: &Client, view: &GroupStatus) -> Result<(), Error> {
-    let known = group
-        .status
-        .as_ref()
-        .and_then(|status| status.signing_key.as_ref());
-    let days = group.spec.rekey.signing_key.rotation_period_days;
-    let present = view
-        .signing_key
-        .as_ref()
-        .map(|key| key.fingerprint.as_str());
-    let under_way = view.next_signing_key.is_some();
-    if under_way || !known.is_some_and(|known| rotation_due(known, days, present, &now())) {
-        return Ok(());
+    /// One rekey for each value of the annotation; that value, until the status tells it.
+    async fn rekey(&mut self) -> Result<Option<String>, Error> {
+        let Some(request) = due_rekey(self.group) else {
+            return Ok(None);
+        };
+        // The status may not get written: that must not make one rekey after the other.
+        if self.memory.rekey_request.as_ref() != Some(&request) {
+            let asked = self.client.rekey(self.name, &RekeyRequest::default()).await;
+            asked.asking("ask for a rekey")?;
+            self.memory.rekey_request = Some(request.clone());
+        }
+        Ok(Some(request))
     }
-    let name = group.name_any();
-    let key = client
-        .rotate_signing_key(&name, &SigningKeyRotationRequest::default())
-        .await
-        .map_err(|source| asking("replace the signing key", source))?;
-    tracing::info!(
-        group = name,
-        label = key.label,
-        fingerprint = key.fingerprint,
-        "the signing key reached its maximum age and is rotated"
-    );
-    Ok(())
-}
 
-/// One rekey for each value of the annotation; that value, until the status tells it.
-async fn rekey(
-    group: &GetVpnGroup,
-    client: &Client,
-    memory: &mut Memory,
-) -> Result<Option<String>, Error> {
-    let Some(request) = due_rekey(group) else {
-        return Ok(None);
-    };
-    // The status may not get written: that must not make one rekey after the other.
-    if memory.rekey_request.as_ref() != Some(&request) {
-        client
-            .rekey(&group.name_any(), &RekeyRequest::default())
-            .await
-            .map_err(|source| asking("ask for a rekey", source))?;
-        memory.rekey_request = Some(request.clone());
+    /// The members: as last listed, unless their number or their keys changed or some time went by.
+    async fn rows(&mut self, view: &GroupStatus) -> Result<Arc<Rows>, Error> {
+        let (namespace, name) = (self.namespace, self.name);
+        let present = runtime::clock::now();
+        let before = self.memory.members_listed;
+        let fresh = before.is_some_and(|(at, count, generation)| {
+            present.duration_since(at) < LISTING
+                && count == view.members
+                && generation == view.generation
+        });
+        if fresh && let Some(rows) = self.worker.observations.get(namespace, name) {
+            return Ok(rows);
+        }
+        let listed = self.client.members(name).await.asking("list the members")?;
+        self.memory.members_listed = Some((present, view.members, view.generation));
+        self.memory.evicted = None;
+        let named = |row: MemberRow| (names::listed_member(&row.identity, namespace, name), row);
+        Ok(Arc::new(listed.into_iter().map(named).collect()))
     }
-    Ok(Some(request))
 }
 
 /// The request for a rekey that the status does not tell as handled.
@@ -299,40 +287,6 @@ fn due_rekey(group: &GetVpnGroup) -> Option<String> {
     let status = group.status.as_ref();
     let handled = status.and_then(|status| status.last_handled_rekey_request.as_ref());
     (handled != Some(&request)).then_some(request)
-}
-
-/// The members: as last listed, unless their number or their keys changed or some time went by.
-async fn rows(
-    worker: &Worker,
-    group: &GetVpnGroup,
-    client: &Client,
-    view: &GroupStatus,
-    memory: &mut Memory,
-) -> Result<Arc<Rows>, Error> {
-    let name = group.name_any();
-    let present = runtime::clock::now();
-    let fresh = memory
-        .members_listed
-        .is_some_and(|(at, count, generation)| {
-            present.duration_since(at) < LISTING
-                && count == view.members
-                && generation == view.generation
-        });
-    let own = group.namespace().unwrap_or_default();
-    if fresh && let Some(rows) = worker.observations.get(&own, &name) {
-        return Ok(rows);
-    }
-    let listed = client
-        .members(&name)
-        .await
-        .map_err(|source| asking("list the members", source))?;
-    memory.members_listed = Some((present, view.members, view.generation));
-    memory.evicted = None;
-    let rows: BTreeMap<_, _> = listed
-        .into_iter()
-        .map(|row| (names::listed_member(&row.identity, &own, &name), row))
-        .collect();
-    Ok(Arc::new(rows))
 }
 
 /// Deletes groups at the key servers that no resource asks for any more, also from `observed`. A resource that is refused
@@ -344,7 +298,7 @@ pub(super) async fn remove_foreign_groups(
     dialled: &Dialled,
     observed: &mut Observed,
 ) {
-    let Some((ordinal, client)) = primary(dialled, observed) else {
+    let Some((ordinal, client)) = dialled.primary(observed) else {
         return;
     };
     let Some(server) = observed.servers.get_mut(&ordinal) else {
@@ -377,13 +331,6 @@ fn asks_for(object: &GetVpnGroup, host: &str, group_id: u32) -> bool {
     object.metadata.deletion_timestamp.is_none()
         && u32::try_from(object.spec.group_id) == Ok(group_id)
         && (object.name_any() == host || from.is_some_and(|from| from.group_ref.name == host))
-}
-
-pub(super) fn asking(what: &str, source: ClientError) -> Error {
-    Error::KeyServer {
-        what: what.to_owned(),
-        source,
-    }
 }
 
 #[cfg(test)]

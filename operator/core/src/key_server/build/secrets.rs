@@ -34,21 +34,6 @@ pub struct Pem<'a> {
     pub trust: &'a str,
 }
 
-/// The Secret for the cooperative protocol and the admin API.
-pub fn tls(inputs: &Inputs, pem: &Pem<'_>) -> Secret {
-    for_tls(inputs, names::tls_secret(&inputs.group), pem)
-}
-
-/// The Secret with a client certificate of the admin API.
-pub fn admin(inputs: &Inputs, pem: &Pem<'_>) -> Secret {
-    for_tls(inputs, names::admin_secret(&inputs.group), pem)
-}
-
-/// The Secret with a client certificate of the admin API for reading alone.
-pub fn reader(inputs: &Inputs, pem: &Pem<'_>) -> Secret {
-    for_tls(inputs, names::reader_secret(&inputs.group), pem)
-}
-
 /// The Secret with what key servers prove themselves to members with.
 pub fn ike(inputs: &Inputs, pem: Option<&Pem<'_>>, pre_shared_keys: Option<&str>) -> Secret {
     let mut entries = BTreeMap::new();
@@ -69,12 +54,8 @@ pub fn ike(inputs: &Inputs, pem: Option<&Pem<'_>>, pre_shared_keys: Option<&str>
 /// is their key: it has no owner.
 pub fn sealing(inputs: &Inputs, key: &str) -> Secret {
     let entries = BTreeMap::from([(SEALING_KEY, key)]);
-    let mut secret = secret(
-        inputs,
-        names::sealing_secret(&inputs.group),
-        "Opaque",
-        entries,
-    );
+    let name = names::sealing_secret(&inputs.group);
+    let mut secret = secret(inputs, name, "Opaque", entries);
     secret.immutable = Some(true);
     if inputs.key_servers.storage.retention == Retention::Retain {
         secret.metadata.owner_references = None;
@@ -82,7 +63,8 @@ pub fn sealing(inputs: &Inputs, key: &str) -> Secret {
     secret
 }
 
-fn for_tls(inputs: &Inputs, name: String, pem: &Pem<'_>) -> Secret {
+/// A Secret with a certificate of the cooperative protocol or the admin API.
+pub fn for_tls(inputs: &Inputs, name: String, pem: &Pem<'_>) -> Secret {
     let entries = BTreeMap::from([
         (TLS_CERTIFICATE, pem.certificate),
         (TLS_KEY, pem.key),
@@ -92,15 +74,11 @@ fn for_tls(inputs: &Inputs, name: String, pem: &Pem<'_>) -> Secret {
 }
 
 fn secret(inputs: &Inputs, name: String, kind: &str, entries: BTreeMap<&str, &str>) -> Secret {
+    let octets = |(entry, text): (&str, &str)| (entry.to_owned(), ByteString(text.into()));
     Secret {
         metadata: meta::meta(inputs, name),
         type_: Some(kind.to_owned()),
-        data: Some(
-            entries
-                .into_iter()
-                .map(|(entry, text)| (entry.to_owned(), ByteString(text.as_bytes().to_vec())))
-                .collect(),
-        ),
+        data: Some(entries.into_iter().map(octets).collect()),
         ..Secret::default()
     }
 }

@@ -1,5 +1,6 @@
 //! Objects, key servers and surroundings from which a configuration is made.
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 
 use crds::Manifests;
@@ -78,12 +79,12 @@ impl World {
                     None => group,
                 };
                 Membership {
-                    member,
+                    member: Cow::Borrowed(member),
                     group,
                     host,
-                    key_servers: &self.key_servers,
-                    register: &self.register,
-                    receivers: &self.receivers,
+                    key_servers: self.key_servers.clone(),
+                    register: self.register.clone(),
+                    receivers: self.receivers.clone(),
                 }
             })
             .collect();

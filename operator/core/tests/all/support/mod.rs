@@ -1,7 +1,8 @@
 //! Objects as users write them, for tests.
 
 use crds::Manifests;
-use operator_core::injection::{Allowed, Circumstances, allowed};
+use operator_core::conditions::Finding;
+use operator_core::injection::{Circumstances, allowed};
 
 /// The objects of a file that is accepted.
 pub(crate) fn load(text: &str) -> Manifests {
@@ -50,7 +51,7 @@ pub(crate) fn permit(name: &str, prefix: &str) -> String {
 }
 
 /// Nothing stands against sidecars in the pods of a GroupMember.
-pub(crate) fn injected() -> Allowed {
+pub(crate) fn injected() -> Finding {
     allowed(&Circumstances {
         about_pods: true,
         on_node: false,

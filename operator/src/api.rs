@@ -1,0 +1,84 @@
+//! Requests to the API server that many parts make.
+
+use std::fmt::Debug;
+
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
+use kube::{Api, Client, Resource};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+use crate::error::{Doing as _, Error};
+
+/// A kind of objects, whole or their metadata only.
+pub trait Kind:
+    Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
+{
+}
+
+impl<K> Kind for K where
+    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static
+{
+}
+
+/// A kind whose objects are in namespaces.
+pub trait Namespaced: Kind<Scope = NamespaceResourceScope> {}
+
+impl<K: Kind<Scope = NamespaceResourceScope>> Namespaced for K {}
+
+/// An object as it is now. An error calls it `noun`.
+pub(crate) async fn read<K: Namespaced>(
+    client: &Client,
+    noun: &str,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<K>, Error> {
+    let api: Api<K> = Api::namespaced(client.clone(), namespace);
+    let found = api.get_opt(name).await;
+    found.doing(|| format!("read {noun} {namespace}/{name}"))
+}
+
+/// As [`read`], without the content.
+pub(crate) async fn read_metadata<K: Namespaced>(
+    client: &Client,
+    noun: &str,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<ObjectMeta>, Error> {
+    let api: Api<K> = Api::namespaced(client.clone(), namespace);
+    let found = api.get_metadata_opt(name).await;
+    let found = found.doing(|| format!("read {noun} {namespace}/{name}"))?;
+    Ok(found.map(|found| found.metadata))
+}
+
+/// Changes an object by a merge patch (RFC 7396).
+pub(crate) async fn merge<K: Kind>(api: &Api<K>, name: &str, patch: Value) -> kube::Result<K> {
+    let parameters = PatchParams::default();
+    api.patch(name, &parameters, &Patch::Merge(patch)).await
+}
+
+/// Deletes the object with this `uid`. It is no error when it is gone, or another one has its name by now.
+pub(crate) async fn delete<K: Kind>(
+    api: &Api<K>,
+    name: &str,
+    uid: Option<String>,
+    parameters: DeleteParams,
+) -> kube::Result<()> {
+    let parameters = parameters.preconditions(Preconditions {
+        uid,
+        resource_version: None,
+    });
+    match api.delete(name, &parameters).await {
+        Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
+        other => other.map(drop),
+    }
+}
+
+/// An entry of a Secret; `None` when it is missing or no text.
+pub(crate) fn text(secret: &Secret, entry: &str) -> Option<Zeroizing<String>> {
+    let value = secret.data.as_ref()?.get(entry)?;
+    String::from_utf8(value.0.clone()).ok().map(Zeroizing::new)
+}
