@@ -19,6 +19,7 @@ pub mod program;
 pub mod raft;
 pub mod raft_types;
 pub mod runner;
+mod shared;
 pub mod signing_key;
 pub mod storage;
 pub mod udp;

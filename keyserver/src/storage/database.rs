@@ -7,7 +7,7 @@ use redb::{Database, Durability, ReadableDatabase, ReadableTable};
 use zeroize::Zeroizing;
 
 use super::error::StorageError;
-use super::fault::{classify, disk, guarded};
+use super::fault::{Fault, corrupt, disk, environment, foreign, guarded};
 use super::format::{self, DATA, HEADER, Identity, LOG, META, SNAPSHOT, STATE};
 use super::lock::DirectoryLock;
 use super::opening::{create, open_database, read_header, write_header};
@@ -67,24 +67,16 @@ impl StoreFile {
         directory: &Path,
         sealing: SealingKey,
     ) -> Result<(Self, Recovered), StorageError> {
-        std::fs::create_dir_all(directory).map_err(|error| StorageError::Environment {
-            path: directory.to_owned(),
-            action: "create the data directory",
-            cause: error.to_string(),
-        })?;
+        std::fs::create_dir_all(directory)
+            .map_err(|error| environment(directory, "create the data directory", &error))?;
         let lock = DirectoryLock::take(directory)?;
         let path = directory.join(NAME);
-        if !path
-            .try_exists()
-            .map_err(|error| disk(&path, "looking for the store", &error))?
-        {
+        let exists = path.try_exists();
+        if !exists.map_err(|error| disk(&path, "looking for the store", &error))? {
             create(directory, &path, &sealing)?;
         }
         if std::fs::metadata(&path).is_ok_and(|data| data.len() == 0) {
-            return Err(StorageError::Foreign {
-                path,
-                what: "the file is empty".to_owned(),
-            });
+            return Err(foreign(&path, "the file is empty"));
         }
         let database = open_database(&path)?;
         Self::take_over(database, path, sealing, lock)
@@ -105,7 +97,7 @@ impl StoreFile {
             identity: header.identity,
             _lock: lock,
         };
-        let recovered = guarded(&file.path, || file.verify())?;
+        let recovered = guarded(&file.path, "checking the store", || file.verify())?;
         Ok((file, recovered))
     }
 
@@ -119,29 +111,17 @@ impl StoreFile {
 
     /// Makes all `changes` durable, or none of them.
     pub(super) fn commit(&self, changes: &[Change]) -> Result<(), StorageError> {
-        guarded(&self.path, || {
-            self.write(changes)
-                .map_err(|error| classify(&self.path, "writing", error))
-        })
+        guarded(&self.path, "writing", || self.write(changes))
     }
 
     /// The entries with an index from `first` to `last`, both included, without holes.
     pub(super) fn entries(&self, first: u64, last: u64) -> Result<Vec<Entry>, StorageError> {
-        guarded(&self.path, || {
-            let read = |error: redb::Error| classify(&self.path, "reading the log", error);
-            let transaction = self
-                .database
-                .begin_read()
-                .map_err(|error| read(error.into()))?;
-            let table = transaction
-                .open_table(LOG)
-                .map_err(|error| read(error.into()))?;
+        guarded(&self.path, "reading the log", || {
+            let transaction = self.database.begin_read()?;
+            let table = transaction.open_table(LOG)?;
             let mut entries = Vec::new();
-            for row in table
-                .range(first..=last)
-                .map_err(|error| read(error.into()))?
-            {
-                let (index, record) = row.map_err(|error| read(error.into()))?;
+            for row in table.range(first..=last)? {
+                let (index, record) = row?;
                 entries.push(self.entry(index.value(), record.value())?);
             }
             Ok(entries)
@@ -149,33 +129,24 @@ impl StoreFile {
     }
 
     pub(super) fn snapshot(&self) -> Result<Option<(SnapshotMeta, SnapshotOctets)>, StorageError> {
-        guarded(&self.path, || {
-            let read = |error: redb::Error| classify(&self.path, "reading the snapshot", error);
-            let transaction = self
-                .database
-                .begin_read()
-                .map_err(|error| read(error.into()))?;
-            let table = transaction
-                .open_table(SNAPSHOT)
-                .map_err(|error| read(error.into()))?;
-            let Some(meta) = table.get(META).map_err(|error| read(error.into()))? else {
+        guarded(&self.path, "reading the snapshot", || {
+            let transaction = self.database.begin_read()?;
+            let table = transaction.open_table(SNAPSHOT)?;
+            let Some(meta) = table.get(META)? else {
                 return Ok(None);
             };
             let data = table
-                .get(DATA)
-                .map_err(|error| read(error.into()))?
+                .get(DATA)?
                 .ok_or_else(|| self.corrupt("the snapshot has no contents"))?;
             let meta = self.open_record("snapshot", META.as_bytes(), meta.value())?;
             let meta = format::parse_meta(&meta).map_err(|error| self.corrupt(error))?;
             let mut data = self.open_record("snapshot", DATA.as_bytes(), data.value())?;
-            Ok(Some((
-                meta,
-                SnapshotOctets::new(std::mem::take(&mut *data)),
-            )))
+            let data = SnapshotOctets::new(std::mem::take(&mut *data));
+            Ok(Some((meta, data)))
         })
     }
 
-    fn write(&self, changes: &[Change]) -> Result<(), redb::Error> {
+    fn write(&self, changes: &[Change]) -> Result<(), Fault> {
         let mut transaction = self.database.begin_write()?;
         transaction.set_durability(Durability::Immediate)?;
         // Two phases, so that the primary slot is never one that a crash left half written: a
@@ -204,11 +175,8 @@ impl StoreFile {
                         snapshot.insert(DATA, sealed.as_slice())?;
                     }
                     Change::Identity(identity) => {
-                        write_header(
-                            &mut transaction.open_table(HEADER)?,
-                            identity,
-                            &self.sealing,
-                        )?;
+                        let mut header = transaction.open_table(HEADER)?;
+                        write_header(&mut header, identity, &self.sealing)?;
                     }
                 }
             }
@@ -218,51 +186,42 @@ impl StoreFile {
     }
 
     /// Opens every record once and checks that the log has no hole.
-    fn verify(&self) -> Result<Recovered, StorageError> {
-        let read = |error: redb::Error| classify(&self.path, "checking the store", error);
-        let transaction = self
-            .database
-            .begin_read()
-            .map_err(|error| read(error.into()))?;
-        let state = transaction
-            .open_table(STATE)
-            .map_err(|error| read(error.into()))?;
-        let record = |name: &'static str| -> Result<Option<Zeroizing<Vec<u8>>>, StorageError> {
-            match state.get(name).map_err(|error| read(error.into()))? {
-                None => Ok(None),
-                Some(sealed) => self
-                    .open_record("state", name.as_bytes(), sealed.value())
-                    .map(Some),
-            }
+    fn verify(&self) -> Result<Recovered, Fault> {
+        let transaction = self.database.begin_read()?;
+        let state = transaction.open_table(STATE)?;
+        let record = |name: &'static str| -> Result<_, Fault> {
+            let Some(sealed) = state.get(name)? else {
+                return Ok(None);
+            };
+            Ok(Some(self.open_record(
+                "state",
+                name.as_bytes(),
+                sealed.value(),
+            )?))
         };
-        let position = |name| -> Result<Option<LogId>, StorageError> {
-            record(name)?
-                .map(|octets| format::parse_position(&octets).map_err(|error| self.corrupt(error)))
-                .transpose()
+        let position = |name| -> Result<_, Fault> {
+            let position = record(name)?.map(|octets| format::parse_position(&octets));
+            Ok(position.transpose().map_err(|error| self.corrupt(error))?)
         };
+        let vote = record(format::VOTE)?.map(|octets| format::parse_vote(&octets));
         let mut recovered = Recovered {
-            vote: record(format::VOTE)?
-                .map(|octets| format::parse_vote(&octets).map_err(|error| self.corrupt(error)))
-                .transpose()?,
+            vote: vote.transpose().map_err(|error| self.corrupt(error))?,
             committed: position(format::COMMITTED)?,
             purged: position(format::PURGED)?,
             last: None,
         };
         recovered.last = recovered.purged;
-        let log = transaction
-            .open_table(LOG)
-            .map_err(|error| read(error.into()))?;
-        for row in log.iter().map_err(|error| read(error.into()))? {
-            let (index, sealed) = row.map_err(|error| read(error.into()))?;
-            let entry = self.entry(index.value(), sealed.value())?;
+        let log = transaction.open_table(LOG)?;
+        for row in log.iter()? {
+            let (index, sealed) = row?;
+            let index = index.value();
+            let entry = self.entry(index, sealed.value())?;
             let expected = recovered
                 .last
-                .map_or(index.value(), |last| last.index().saturating_add(1));
-            if index.value() != expected {
-                return Err(self.corrupt(format!(
-                    "log entry {expected} is missing before entry {}",
-                    index.value()
-                )));
+                .map_or(index, |last| last.index().saturating_add(1));
+            if index != expected {
+                let what = format!("log entry {expected} is missing before entry {index}");
+                return Err(self.corrupt(what).into());
             }
             recovered.last = Some(entry.log_id);
         }
@@ -303,9 +262,6 @@ impl StoreFile {
     }
 
     fn corrupt(&self, what: impl ToString) -> StorageError {
-        StorageError::Corrupt {
-            path: self.path.clone(),
-            what: what.to_string(),
-        }
+        corrupt(&self.path, &what.to_string())
     }
 }

@@ -13,7 +13,6 @@ use crate::raft_types::Incarnation;
 /// silently would hand out Sender-IDs a second time.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StorageError {
-    /// Another process uses the data directory.
     #[error(
         "{}: the data directory is in use by process {holder}; stop that process, or give this one its own dataDirectory",
         path.display()
@@ -30,7 +29,6 @@ pub enum StorageError {
         /// How it was recognised.
         what: String,
     },
-    /// The file was written by a newer program.
     #[error("{}: written in format {found}, this program knows formats up to {known}; start the newer program, or restore a backup", path.display())]
     NewerFormat {
         path: PathBuf,
@@ -39,7 +37,6 @@ pub enum StorageError {
         /// The newest format known here.
         known: u32,
     },
-    /// The store was sealed under another key.
     #[error("{}: sealed under key {sealed_under}, but sealingKeyFile holds key {given}; give the key this store was made with", path.display())]
     WrongSealingKey {
         path: PathBuf,
@@ -65,7 +62,6 @@ pub enum StorageError {
         /// What failed its check.
         what: String,
     },
-    /// No space is left.
     #[error("{}: no space left on the device ({cause}); free space and start again, nothing acknowledged is lost", path.display())]
     DiskFull {
         path: PathBuf,
@@ -90,7 +86,6 @@ pub enum StorageError {
         /// The operating system's words.
         cause: String,
     },
-    /// The sealing key file cannot be used.
     #[error("sealingKeyFile {}: {what}; it must hold exactly 64 hexadecimal digits (32 random octets), made for example with `openssl rand -hex 32`", path.display())]
     SealingKey { path: PathBuf, what: String },
 }

@@ -7,12 +7,37 @@ use std::path::Path;
 
 use super::error::StorageError;
 
-/// Runs `act` and turns a panic of the database library over damaged pages into an error.
+/// Why a step with the database ended: the library's words, or a cause that is known already.
+pub(super) enum Fault {
+    Library(redb::Error),
+    Known(StorageError),
+}
+
+impl<E: Into<redb::Error>> From<E> for Fault {
+    fn from(error: E) -> Self {
+        Self::Library(error.into())
+    }
+}
+
+impl From<StorageError> for Fault {
+    fn from(error: StorageError) -> Self {
+        Self::Known(error)
+    }
+}
+
+/// Runs `act`, which does `action`, and names the cause when it fails. A panic of the database library over damaged pages
+/// is one.
 pub(super) fn guarded<T>(
     path: &Path,
-    act: impl FnOnce() -> Result<T, StorageError>,
+    action: &'static str,
+    act: impl FnOnce() -> Result<T, Fault>,
 ) -> Result<T, StorageError> {
-    catch_unwind(AssertUnwindSafe(act)).unwrap_or_else(|panic| Err(corrupt(path, &words(&*panic))))
+    match catch_unwind(AssertUnwindSafe(act)) {
+        Ok(Ok(done)) => Ok(done),
+        Ok(Err(Fault::Library(error))) => Err(classify(path, action, error)),
+        Ok(Err(Fault::Known(error))) => Err(error),
+        Err(panic) => Err(corrupt(path, &words(&*panic))),
+    }
 }
 
 fn words(panic: &(dyn Any + Send)) -> String {
@@ -37,6 +62,14 @@ pub(super) fn corrupt(path: &Path, what: &str) -> StorageError {
     }
 }
 
+pub(super) fn environment(path: &Path, action: &'static str, error: &io::Error) -> StorageError {
+    StorageError::Environment {
+        path: path.to_owned(),
+        action,
+        cause: error.to_string(),
+    }
+}
+
 pub(super) fn disk(path: &Path, action: &'static str, error: &io::Error) -> StorageError {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StorageError::DiskFull {
@@ -51,7 +84,7 @@ pub(super) fn disk(path: &Path, action: &'static str, error: &io::Error) -> Stor
     }
 }
 
-pub(super) fn classify(path: &Path, action: &'static str, error: redb::Error) -> StorageError {
+fn classify(path: &Path, action: &'static str, error: redb::Error) -> StorageError {
     match error {
         redb::Error::Io(error) => disk(path, action, &error),
         redb::Error::Corrupted(what) => corrupt(path, &what),

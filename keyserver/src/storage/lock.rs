@@ -2,9 +2,10 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{Read, Seek, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::error::StorageError;
+use super::fault::environment;
 
 const NAME: &str = "keyserver.lock";
 
@@ -20,40 +21,29 @@ impl DirectoryLock {
     /// Errors: [`StorageError::Locked`] when another process holds it, [`StorageError::Environment`] when the lock file
     /// cannot be made.
     pub(super) fn take(directory: &Path) -> Result<Self, StorageError> {
-        let path: PathBuf = directory.join(NAME);
-        let environment = |action: &'static str| {
-            let path = path.clone();
-            move |error: std::io::Error| StorageError::Environment {
-                path,
-                action,
-                cause: error.to_string(),
-            }
-        };
+        let path = directory.join(NAME);
         let mut file = OpenOptions::new()
             .create(true)
             .truncate(false)
             .read(true)
             .write(true)
             .open(&path)
-            .map_err(environment("open the lock file"))?;
+            .map_err(|error| environment(&path, "open the lock file", &error))?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let mut holder = String::new();
                 // The text is only a hint for the administrator.
                 let _ = file.read_to_string(&mut holder);
-                let holder = holder.trim();
-                return Err(StorageError::Locked {
-                    path,
-                    holder: if holder.is_empty() {
-                        "(unknown)"
-                    } else {
-                        holder
-                    }
-                    .to_owned(),
-                });
+                let holder = match holder.trim() {
+                    "" => "(unknown)".to_owned(),
+                    holder => holder.to_owned(),
+                };
+                return Err(StorageError::Locked { path, holder });
             }
-            Err(TryLockError::Error(error)) => return Err(environment("lock the file")(error)),
+            Err(TryLockError::Error(error)) => {
+                return Err(environment(&path, "lock the file", &error));
+            }
         }
         // Best effort, for the message of a second process: a full disk must not keep us from
         // starting here, the store itself will say so.

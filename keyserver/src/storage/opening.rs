@@ -3,10 +3,10 @@
 use std::io;
 use std::path::Path;
 
-use redb::{Database, ReadableDatabase};
+use redb::{Database, ReadableDatabase, TableError};
 
 use super::error::StorageError;
-use super::fault::{classify, corrupt, disk, foreign, guarded};
+use super::fault::{Fault, corrupt, disk, environment, foreign, guarded};
 use super::format::{
     self, FORMAT, HEADER, Header, HeaderError, Identity, LOG, PLAIN, SEALED, SNAPSHOT, STATE,
 };
@@ -22,25 +22,20 @@ pub(super) fn create(
     sealing: &SealingKey,
 ) -> Result<(), StorageError> {
     let temporary = path.with_extension("redb.new");
-    let environment = |action| {
-        let path = temporary.clone();
-        move |error: io::Error| StorageError::Environment {
-            path,
-            action,
-            cause: error.to_string(),
-        }
-    };
-    match std::fs::remove_file(&temporary) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(environment("remove an unfinished store")(error));
-        }
-        _ => {}
+    if let Err(error) = std::fs::remove_file(&temporary)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        return Err(environment(
+            &temporary,
+            "remove an unfinished store",
+            &error,
+        ));
     }
     let identity = Identity {
         node_id: u64::from_be_bytes(runtime::entropy::bytes()).max(1),
         incarnation: None,
     };
-    let fill = || -> Result<(), redb::Error> {
+    guarded(&temporary, "creating the store", || {
         let database = builder().create(&temporary)?;
         let mut transaction = database.begin_write()?;
         transaction.set_quick_repair(true);
@@ -51,11 +46,9 @@ pub(super) fn create(
         transaction.commit()?;
         database.close()?;
         Ok(())
-    };
-    guarded(&temporary, || {
-        fill().map_err(|error| classify(&temporary, "creating the store", error))
     })?;
-    std::fs::rename(&temporary, path).map_err(environment("move the new store into place"))?;
+    std::fs::rename(&temporary, path)
+        .map_err(|error| environment(&temporary, "move the new store into place", &error))?;
     std::fs::File::open(directory)
         .and_then(|directory| directory.sync_all())
         .map_err(|error| disk(directory, "syncing the data directory", &error))
@@ -71,21 +64,18 @@ pub(super) fn builder() -> redb::Builder {
 }
 
 pub(super) fn open_database(path: &Path) -> Result<Database, StorageError> {
-    guarded(path, || {
+    guarded(path, "opening the store", || {
         builder().open(path).map_err(|error| match error {
             redb::DatabaseError::Storage(redb::StorageError::Io(error))
                 if error.kind() == io::ErrorKind::InvalidData =>
             {
-                StorageError::Foreign {
-                    path: path.to_owned(),
-                    what: error.to_string(),
-                }
+                foreign(path, &error.to_string()).into()
             }
-            redb::DatabaseError::DatabaseAlreadyOpen => StorageError::Locked {
+            redb::DatabaseError::DatabaseAlreadyOpen => Fault::Known(StorageError::Locked {
                 path: path.to_owned(),
                 holder: "(unknown)".to_owned(),
-            },
-            other => classify(path, "opening the store", other.into()),
+            }),
+            other => other.into(),
         })
     })
 }
@@ -95,21 +85,16 @@ pub(super) fn read_header(
     path: &Path,
     sealing: &SealingKey,
 ) -> Result<Header, StorageError> {
-    guarded(path, || {
-        let read = |error: redb::Error| match error {
-            redb::Error::TableDoesNotExist(_) | redb::Error::TableTypeMismatch { .. } => {
-                foreign(path, "a redb file without a key server's header")
+    guarded(path, "reading the header", || {
+        let headless = || foreign(path, "a redb file without a key server's header");
+        let transaction = database.begin_read()?;
+        let table = match transaction.open_table(HEADER) {
+            Err(TableError::TableDoesNotExist(_) | TableError::TableTypeMismatch { .. }) => {
+                return Err(headless().into());
             }
-            other => classify(path, "reading the header", other),
+            other => other?,
         };
-        let transaction = database.begin_read().map_err(|error| read(error.into()))?;
-        let table = transaction
-            .open_table(HEADER)
-            .map_err(|error| read(error.into()))?;
-        let plain = table
-            .get(PLAIN)
-            .map_err(|error| read(error.into()))?
-            .ok_or_else(|| foreign(path, "a redb file without a key server's header"))?;
+        let plain = table.get(PLAIN)?.ok_or_else(headless)?;
         let header = Header::parse(plain.value()).map_err(|error| match error {
             HeaderError::Foreign => foreign(path, "the header has another signature"),
             HeaderError::Newer(found) => StorageError::NewerFormat {
@@ -124,20 +109,19 @@ pub(super) fn read_header(
             HeaderError::Damaged => corrupt(path, "the header fails its checksum"),
         })?;
         if header.sealing_key != sealing.id() {
-            return Err(StorageError::WrongSealingKey {
+            return Err(Fault::Known(StorageError::WrongSealingKey {
                 path: path.to_owned(),
                 sealed_under: hex::encode(header.sealing_key),
                 given: hex::encode(sealing.id()),
-            });
+            }));
         }
         let sealed = table
-            .get(SEALED)
-            .map_err(|error| read(error.into()))?
+            .get(SEALED)?
             .ok_or_else(|| corrupt(path, "the sealed header is missing"))?;
         let context = format::context(header.identity.node_id, "header", SEALED.as_bytes());
         match sealing.open(&context, sealed.value()) {
             Ok(copy) if copy.as_slice() == plain.value() => Ok(header),
-            _ => Err(corrupt(path, "the header differs from its sealed copy")),
+            _ => Err(corrupt(path, "the header differs from its sealed copy").into()),
         }
     })
 }

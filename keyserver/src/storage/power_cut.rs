@@ -13,7 +13,7 @@ use redb::StorageBackend;
 
 use super::database::StoreFile;
 use super::error::StorageError;
-use super::fault::{classify, guarded};
+use super::fault::guarded;
 use super::format::Identity;
 use super::lock::DirectoryLock;
 use super::opening::builder;
@@ -137,10 +137,10 @@ fn sealing_key() -> SealingKey {
 fn open(disk: &Disk, directory: &Path) -> Result<Store, StorageError> {
     let lock = DirectoryLock::take(directory)?;
     let path = directory.join("memory");
-    let database = guarded(&path, || {
+    let database = guarded(&path, "opening the store", || {
         builder()
             .create_with_backend(disk.clone())
-            .map_err(|error| classify(&path, "opening the store", error.into()))
+            .map_err(Into::into)
     })?;
     let (file, recovered) = StoreFile::take_over(database, path, sealing_key(), lock)?;
     Store::serve(file, recovered)

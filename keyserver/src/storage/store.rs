@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
 use openraft::storage::IOFlushed;
@@ -14,12 +14,14 @@ use tokio::sync::{oneshot, watch};
 
 use super::database::{Change, Recovered, StoreFile};
 use super::error::StorageError;
+use super::fault::{corrupt, environment};
 use super::format::{self, Identity, PURGED, VOTE};
 use super::sealing::SealingKey;
 use super::writer::{self, Done, Operation};
 use crate::raft_types::{
     Entry, Incarnation, LogId, NodeId, SnapshotMeta, SnapshotOctets, Types, Vote,
 };
+use crate::shared::locked;
 
 /// Handle on the open store; clones share it. The file is released when the last one is dropped.
 #[derive(Clone)]
@@ -63,29 +65,20 @@ impl Store {
 
     /// Serves what an open file holds.
     pub(super) fn serve(file: StoreFile, recovered: Recovered) -> Result<Self, StorageError> {
-        let Recovered {
-            vote,
-            committed,
-            purged,
-            last,
-        } = recovered;
         let file = Arc::new(file);
         let memory = Memory {
             identity: file.identity(),
-            vote,
-            committed,
-            purged,
-            last,
+            vote: recovered.vote,
+            committed: recovered.committed,
+            purged: recovered.purged,
+            last: recovered.last,
             pending: BTreeMap::new(),
             appends: 0,
             snapshot: None,
             since_snapshot: 0,
         };
-        let running = writer::start(file.clone()).map_err(|error| StorageError::Environment {
-            path: file.path().to_owned(),
-            action: "start the writer thread",
-            cause: error.to_string(),
-        })?;
+        let running = writer::start(file.clone())
+            .map_err(|error| environment(file.path(), "start the writer thread", &error))?;
         Ok(Self {
             shared: Arc::new(Shared {
                 file,
@@ -216,7 +209,7 @@ impl Store {
         drop(memory);
         let shared = self.shared.memory.clone();
         let release = Box::new(move || {
-            let mut memory = shared.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut memory = locked(&shared);
             for index in indexes {
                 if memory
                     .pending
@@ -302,10 +295,8 @@ impl Store {
         let start = entries.first().map_or(first, |entry| entry.log_id.index());
         for (entry, expected) in entries.iter().zip(start..) {
             if entry.log_id.index() != expected {
-                return Err(StorageError::Corrupt {
-                    path: self.shared.file.path().to_owned(),
-                    what: format!("log entry {expected} is missing"),
-                });
+                let what = format!("log entry {expected} is missing");
+                return Err(corrupt(self.shared.file.path(), &what));
             }
         }
         Ok(entries)
@@ -349,10 +340,7 @@ impl Store {
     }
 
     fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.shared
-            .memory
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        locked(&self.shared.memory)
     }
 }
 

@@ -47,9 +47,14 @@ pub(super) struct Running {
 pub(super) fn start(file: Arc<StoreFile>) -> std::io::Result<Running> {
     let (queue, receiver) = std::sync::mpsc::channel();
     let (failure_sender, failure) = watch::channel(None);
+    let writer = Writer {
+        file,
+        committed: None,
+        failure: failure_sender,
+    };
     let thread = std::thread::Builder::new()
         .name("store-writer".to_owned())
-        .spawn(move || Writer::new(file, failure_sender).run(&receiver))?;
+        .spawn(move || writer.run(&receiver))?;
     Ok(Running {
         queue,
         failure,
@@ -64,14 +69,6 @@ struct Writer {
 }
 
 impl Writer {
-    fn new(file: Arc<StoreFile>, failure: watch::Sender<Option<StorageError>>) -> Self {
-        Self {
-            file,
-            committed: None,
-            failure,
-        }
-    }
-
     fn run(mut self, operations: &Receiver<Operation>) {
         loop {
             let mut ended = false;
