@@ -16,6 +16,10 @@ const SHORTEST_CONNECTION: u64 = 60;
 /// Field, and what is wrong with it.
 pub(super) type FieldError = (String, String);
 
+fn refuse<T>(field: impl Into<String>, what: impl Into<String>) -> Result<T, FieldError> {
+    Err((field.into(), what.into()))
+}
+
 /// What the file and the environment say together.
 pub(super) struct Resolved {
     pub(super) name: String,
@@ -31,50 +35,34 @@ pub(super) fn resolve(
     file: &KeyServerConfig,
     environment: &Environment,
 ) -> Result<Resolved, FieldError> {
-    let refuse = |field: &str, what: &str| Err((field.to_owned(), what.to_owned()));
-    let name = match (&file.name, &environment.name) {
-        (Some(name), _) => {
-            check_name("name", name)?;
-            name.clone()
-        }
-        (None, Some(name)) => {
-            check_name("name (from GETVPN_NAME)", name)?;
-            name.clone()
-        }
+    let (field, name) = match (&file.name, &environment.name) {
+        (Some(name), _) => ("name", name.clone()),
+        (None, Some(name)) => ("name (from GETVPN_NAME)", name.clone()),
         (None, None) => {
-            return refuse(
-                "name",
-                "is absent and GETVPN_NAME is not set; set one of them",
-            );
+            let what = "is absent and GETVPN_NAME is not set; set one of them";
+            return refuse("name", what);
         }
     };
+    check_name(field, &name)?;
     let addresses = match (&file.ike.addresses, &environment.addresses) {
         (Some(addresses), _) => addresses.clone(),
         (None, Some(text)) => environment_addresses(text)?,
         (None, None) => {
-            return refuse(
-                "ike.addresses",
-                "is absent and GETVPN_ADDRESSES is not set; set one of them",
-            );
+            let what = "is absent and GETVPN_ADDRESSES is not set; set one of them";
+            return refuse("ike.addresses", what);
         }
     };
     if addresses.is_empty() {
-        return refuse(
-            "ike.addresses",
-            "is empty; name at least one address of this host",
-        );
+        let what = "is empty; name at least one address of this host";
+        return refuse("ike.addresses", what);
     }
     if file.ike.port == 0 || file.ike.port == file.ike.nat_traversal_port {
-        return refuse(
-            "ike.port",
-            "must not be 0 and not the same as natTraversalPort; the standard is 848",
-        );
+        let what = "must not be 0 and not the same as natTraversalPort; the standard is 848";
+        return refuse("ike.port", what);
     }
     if file.ike.nat_traversal_port == 0 {
-        return refuse(
-            "ike.natTraversalPort",
-            "must not be 0; the standard is 4500",
-        );
+        let what = "must not be 0; the standard is 4500";
+        return refuse("ike.natTraversalPort", what);
     }
     let kinds = [
         IdentityKind::Fqdn,
@@ -82,24 +70,18 @@ pub(super) fn resolve(
         IdentityKind::DistinguishedName,
     ];
     if !kinds.contains(&file.identity.kind) || file.identity.value.is_empty() {
-        return refuse(
-            "identity",
-            "must be an FQDN, a KeyID or a DistinguishedName with a value",
-        );
+        let what = "must be an FQDN, a KeyID or a DistinguishedName with a value";
+        return refuse("identity", what);
     }
     if file.authentication.pre_shared_keys_file.is_none()
         && file.authentication.certificate.is_none()
     {
-        return refuse(
-            "authentication",
-            "sets neither preSharedKeysFile nor certificate; nobody could register",
-        );
+        let what = "sets neither preSharedKeysFile nor certificate; nobody could register";
+        return refuse("authentication", what);
     }
     if let Some(pattern) = file.admin.readers.iter().find(|it| !it.contains('=')) {
-        return Err((
-            "admin.readers".to_owned(),
-            format!("`{pattern}` is no subject; write one such as `{READERS}`"),
-        ));
+        let what = format!("`{pattern}` is no subject; write one such as `{READERS}`");
+        return refuse("admin.readers", what);
     }
     let initial_members = initial_members(&file.cooperative)?;
     let own = initial_members.iter().find(|member| member.name == name);
@@ -107,12 +89,10 @@ pub(super) fn resolve(
         (Some(own), _) => own.address.clone(),
         (None, Some(domain)) => in_domain(&name, domain, file.cooperative.listen.port()),
         (None, None) => {
-            return Err((
-                "cooperative.initialMembers".to_owned(),
-                format!(
-                    "does not name this key server itself (`{name}`), and cooperative.domain is not set; add it, or set the domain"
-                ),
-            ));
+            let what = format!(
+                "does not name this key server itself (`{name}`), and cooperative.domain is not set; add it, or set the domain"
+            );
+            return refuse("cooperative.initialMembers", what);
         }
     };
     let priority = file
@@ -135,11 +115,9 @@ fn environment_addresses(text: &str) -> Result<Vec<IpAddr>, FieldError> {
         .map(str::trim)
         .filter(|part| !part.is_empty())
         .map(|part| {
-            part.parse().map_err(|_| {
-                (
-                    "ike.addresses (from GETVPN_ADDRESSES)".to_owned(),
-                    format!("`{part}` is no IP address; separate several by commas"),
-                )
+            part.parse().or_else(|_| {
+                let what = format!("`{part}` is no IP address; separate several by commas");
+                refuse("ike.addresses (from GETVPN_ADDRESSES)", what)
             })
         })
         .collect()
@@ -151,14 +129,12 @@ fn initial_members(cooperative: &CooperativeConfig) -> Result<Vec<InitialMember>
         && (domain.is_empty() || domain.len() > 189 || domain.split('.').any(str::is_empty))
     {
         let what = format!("`{domain}` is no domain name; for example `g-ks.namespace.svc`");
-        return Err((field.to_owned(), what));
+        return refuse(field, what);
     }
     let members = &cooperative.initial_members;
     if members.is_empty() || members.len() > 8 {
-        return Err((
-            "cooperative.initialMembers".to_owned(),
-            "must name 1 to 8 key servers".to_owned(),
-        ));
+        let what = "must name 1 to 8 key servers";
+        return refuse("cooperative.initialMembers", what);
     }
     let mut resolved: Vec<InitialMember> = Vec::with_capacity(members.len());
     for (index, member) in members.iter().enumerate() {
@@ -169,32 +145,24 @@ fn initial_members(cooperative: &CooperativeConfig) -> Result<Vec<InitialMember>
             (Some(address), _) => address.clone(),
             (None, Some(domain)) => in_domain(&member.name, domain, cooperative.listen.port()),
             (None, None) => {
-                return Err((
-                    format!("{field}.address"),
-                    "is absent and cooperative.domain is not set; set one of them".to_owned(),
-                ));
+                let what = "is absent and cooperative.domain is not set; set one of them";
+                return refuse(format!("{field}.address"), what);
             }
         };
         let port = address
             .rsplit_once(':')
             .and_then(|(_, port)| port.parse::<u16>().ok());
         if port.is_none_or(|port| port == 0) {
-            return Err((
-                format!("{field}.address"),
-                format!("`{address}` is not host:port"),
-            ));
+            let what = format!("`{address}` is not host:port");
+            return refuse(format!("{field}.address"), what);
         }
         if resolved.iter().any(|other| other.name == member.name) {
-            return Err((
-                format!("{field}.name"),
-                format!("`{}` is used twice", member.name),
-            ));
+            let what = format!("`{}` is used twice", member.name);
+            return refuse(format!("{field}.name"), what);
         }
         if resolved.iter().any(|other| other.address == address) {
-            return Err((
-                format!("{field}.address"),
-                format!("`{address}` is used twice"),
-            ));
+            let what = format!("`{address}` is used twice");
+            return refuse(format!("{field}.address"), what);
         }
         resolved.push(InitialMember {
             name: member.name.clone(),
@@ -214,10 +182,8 @@ fn check_name(field: &str, name: &str) -> Result<(), FieldError> {
         .bytes()
         .all(|octet| octet.is_ascii_lowercase() || octet.is_ascii_digit() || octet == b'-');
     if name.is_empty() || name.len() > 63 || !letters {
-        return Err((
-            field.to_owned(),
-            format!("`{name}` is no name; use 1 to 63 lower-case letters, digits and `-`"),
-        ));
+        let what = format!("`{name}` is no name; use 1 to 63 lower-case letters, digits and `-`");
+        return refuse(field, what);
     }
     Ok(())
 }
@@ -226,33 +192,27 @@ fn check_priority(field: &str, priority: u8) -> Result<(), FieldError> {
     if (1..=100).contains(&priority) {
         return Ok(());
     }
-    Err((field.to_owned(), format!("{priority} is not from 1 to 100")))
+    refuse(field, format!("{priority} is not from 1 to 100"))
 }
 
 fn check_timing(timing: &TimingConfig) -> Result<(), FieldError> {
-    let (heartbeat, minimum, maximum) = (
-        timing.heartbeat_milliseconds,
-        timing.election_minimum_milliseconds,
-        timing.election_maximum_milliseconds,
-    );
+    let heartbeat = timing.heartbeat_milliseconds;
+    let minimum = timing.election_minimum_milliseconds;
+    let maximum = timing.election_maximum_milliseconds;
     if heartbeat < 10
         || minimum < heartbeat.saturating_mul(2)
         || maximum <= minimum
         || maximum > 60_000
     {
-        return Err((
-            "timing".to_owned(),
-            format!(
-                "heartbeat {heartbeat} ms, election {minimum} to {maximum} ms: the heartbeat must be at least 10 ms, the shortest election timeout at least twice the heartbeat, the longest more than the shortest and at most 60000 ms"
-            ),
-        ));
+        let what = format!(
+            "heartbeat {heartbeat} ms, election {minimum} to {maximum} ms: the heartbeat must be at least 10 ms, the shortest election timeout at least twice the heartbeat, the longest more than the shortest and at most 60000 ms"
+        );
+        return refuse("timing", what);
     }
     let lifetime = timing.connection_lifetime_seconds;
     if !(SHORTEST_CONNECTION..=LONGEST_CONNECTION).contains(&lifetime) {
-        return Err((
-            "timing.connectionLifetimeSeconds".to_owned(),
-            format!("{lifetime} is not from {SHORTEST_CONNECTION} to {LONGEST_CONNECTION}"),
-        ));
+        let what = format!("{lifetime} is not from {SHORTEST_CONNECTION} to {LONGEST_CONNECTION}");
+        return refuse("timing.connectionLifetimeSeconds", what);
     }
     Ok(())
 }

@@ -106,7 +106,6 @@ pub struct Admin {
 /// Why a configuration cannot be used. Each message names the file and the field.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A file cannot be read.
     #[error("{}: {cause}", path.display())]
     File {
         path: PathBuf,
@@ -162,6 +161,7 @@ impl Config {
             .admin
             .address
             .unwrap_or_else(|| told_address(file.admin.listen, &cooperative.own_address));
+        let certificate = file.authentication.certificate;
         Ok(Self {
             name: resolved.name,
             data_directory: at(file.data_directory),
@@ -175,14 +175,11 @@ impl Config {
             identity: file.identity,
             authentication: Authentication {
                 pre_shared_keys_file: file.authentication.pre_shared_keys_file.map(at),
-                certificate: file
-                    .authentication
-                    .certificate
-                    .map(|files| CertificateFiles {
-                        chain_file: at(files.chain_file),
-                        key_file: at(files.key_file),
-                        trust_file: at(files.trust_file),
-                    }),
+                certificate: certificate.map(|files| CertificateFiles {
+                    chain_file: at(files.chain_file),
+                    key_file: at(files.key_file),
+                    trust_file: at(files.trust_file),
+                }),
                 expired_members: file.authentication.expired_members,
             },
             cooperative,
@@ -214,15 +211,11 @@ impl Config {
         if let Some(metrics) = &mut same.metrics {
             metrics.certificate_renew_before_seconds = other.certificate_renew_before_seconds();
         }
-        same.name.clone_from(&other.name);
+        same.name = other.name.clone();
         same.priority = other.priority;
-        same.cooperative
-            .own_address
-            .clone_from(&other.cooperative.own_address);
-        same.cooperative
-            .initial_members
-            .clone_from(&other.cooperative.initial_members);
-        same.admin.address.clone_from(&other.admin.address);
+        same.cooperative.own_address = other.cooperative.own_address.clone();
+        same.cooperative.initial_members = other.cooperative.initial_members.clone();
+        same.admin.address = other.admin.address.clone();
         same == *other
     }
 
@@ -232,6 +225,13 @@ impl Config {
             .map_or_else(default_certificate_renew_before, |metrics| {
                 metrics.certificate_renew_before_seconds
             })
+    }
+
+    /// The configured key servers, for people.
+    pub fn key_server_names(&self) -> String {
+        let members = self.cooperative.initial_members.iter();
+        let names: Vec<&str> = members.map(|member| member.name.as_str()).collect();
+        names.join(", ")
     }
 
     /// What the others are told about this key server, and who they are.
