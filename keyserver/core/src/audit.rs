@@ -7,15 +7,13 @@ use gikev2::responder::RejectReason;
 
 use crate::state::command::RekeyReason;
 
-/// Something worth an audit record.
+/// Something worth an audit record. `group` is the name of a group, `remote` where a peer spoke from.
 #[derive(Debug)]
 pub enum AuditEvent {
     Registered {
-        /// Name of the group.
         group: String,
         identity: String,
         registration_id: u64,
-        /// Where it spoke from.
         remote: SocketAddr,
         sender_ids: Vec<u32>,
         /// Whether it speaks GDOI.
@@ -24,10 +22,8 @@ pub enum AuditEvent {
     /// A member registered although nothing could be committed: it holds traffic keys, and registers again when there is a
     /// quorum.
     RegisteredWithoutQuorum {
-        /// Name of the group.
         group: String,
         identity: String,
-        /// Where it spoke from.
         remote: SocketAddr,
         sender_ids: Vec<u32>,
     },
@@ -45,7 +41,6 @@ pub enum AuditEvent {
     },
     /// A member counts a later time than this key server, which is therefore told to all by a rekey.
     MemberAhead {
-        /// Name of the group.
         group: String,
         registration_id: u64,
         ahead: Duration,
@@ -55,14 +50,12 @@ pub enum AuditEvent {
         /// Name of the group, or its number when there is none of it.
         group: String,
         identity: String,
-        /// Where it spoke from.
         remote: SocketAddr,
         cause: RefusalCause,
     },
     /// A stock IKEv2 peer authenticated; it is in no group.
     Authenticated {
         identity: String,
-        /// Where it spoke from.
         remote: SocketAddr,
     },
     /// A message was rejected before any decision about a group.
@@ -83,17 +76,14 @@ pub enum AuditEvent {
     },
     /// A member leaves, as it says itself or an administrator says for it; its removal follows.
     Left {
-        /// Name of the group.
         group: String,
         identity: String,
-        /// Where it spoke from.
         remote: SocketAddr,
         /// Whether it cannot use the group's policy (NO_PROPOSAL_CHOSEN, RFC 9838 §2.3.2).
         policy_unusable: bool,
     },
     /// The certificate that a member registered with has ended, and it has not registered with another: it is taken out.
     CertificateEnded {
-        /// Name of the group.
         group: String,
         identity: String,
         /// Where it was reached.
@@ -101,16 +91,13 @@ pub enum AuditEvent {
     },
     /// Members are out of the group: they left, or did not acknowledge for too long.
     Removed {
-        /// Name of the group.
         group: String,
         registration_ids: Vec<u64>,
     },
     /// Keys changed and members are told.
     Rekeyed {
-        /// Name of the group.
         group: String,
         reason: RekeyReason,
-        /// Message ID of the rekey.
         message_id: u32,
         /// Members it is sent to.
         members: u32,
@@ -120,17 +107,13 @@ pub enum AuditEvent {
     },
     /// A member acknowledged a rekey.
     Acknowledged {
-        /// Name of the group.
         group: String,
         registration_id: u64,
-        /// Message ID of the rekey.
         message_id: u32,
     },
     /// Delivery of a rekey is over.
     Delivered {
-        /// Name of the group.
         group: String,
-        /// Message ID of the rekey.
         message_id: u32,
         /// Members it was sent to.
         addressed: u32,
@@ -141,18 +124,14 @@ pub enum AuditEvent {
     },
     /// A rekey could not be planned; it is tried again.
     PlanFailed {
-        /// Name of the group.
         group: String,
         error: crate::error::PlanError,
     },
     /// A group needs a signing key: make one and hand it to
     /// [`KeyServer::handle_signing_key`](crate::server::KeyServer::handle_signing_key).
     SigningKeyNeeded {
-        /// Number of the group.
         group_id: u32,
-        /// Name of the group.
         group: String,
-        /// Algorithm of the key.
         algorithm: crds::policy::SignatureAlgorithm,
     },
 }
@@ -171,16 +150,13 @@ pub enum RefusalCause {
     /// The member's address is not in the policy's networks.
     #[error("the address is not authorised for the group")]
     Address,
-    /// The member was evicted.
     #[error("the identity was evicted from the group")]
     Evicted,
-    /// The group does not accept the algorithms that protect the registration.
     #[error("the group does not accept the algorithms that protect the registration")]
     Proposal,
     /// The member speaks G-IKEv2 to a group of GDOI only, or GDOI to a group without it.
     #[error("the group does not admit the member's protocol; see registration.gdoi")]
     Protocol,
-    /// The member cannot use the group's algorithms.
     #[error("the member does not support the group's algorithms")]
     Capabilities,
     /// The group sends ESP in UDP, and the member is a third party's, which G-IKEv2 cannot tell so (RFC 9838 §4.4.2).
@@ -199,13 +175,10 @@ pub enum RefusalCause {
         "a security association has several Permit rules or port ranges, which third-party members cannot be told"
     )]
     Rules,
-    /// The group has no keys yet.
     #[error("the group has no keys yet")]
     NoKeys,
-    /// The member registers too often.
     #[error("the member registers too often")]
     TooOften,
-    /// This key server cannot reach a quorum.
     #[error("no quorum of key servers can be reached")]
     NoQuorum,
     /// Sender-IDs are used up; a new epoch is on its way.
@@ -214,10 +187,8 @@ pub enum RefusalCause {
     /// The group has no place left.
     #[error("the group is full")]
     Full,
-    /// The registration was not committed in time.
     #[error("the registration was not committed in time")]
     TimedOut,
-    /// The grant could not be made.
     #[error("the grant could not be made")]
     Internal,
 }

@@ -1,5 +1,6 @@
 //! Who may join a group, and what a member gets when it joins (RFC 9838 §2.3).
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crds::identity::{IdentityKind, IdentityPattern};
@@ -8,7 +9,7 @@ use crds::policy::{
 };
 use gikev2::crypto::PeerCertificate;
 use gikev2::responder::{Grant, GrantKeys, Refusal, RegistrationRequest, RekeyKey, RekeyKeyGrant};
-use gikev2::wire::{Identification, Proposal, ProtocolId, Transform};
+use gikev2::wire::{Proposal, ProtocolId, Transform};
 
 use crate::audit::RefusalCause;
 use crate::group_policy::{self, GroupWide};
@@ -16,7 +17,7 @@ use crate::identity::MemberIdentity;
 use crate::ike_proposal::ike_proposal;
 use crate::keying_material;
 use crate::log_time::LogTime;
-use crate::outcome::Refused;
+use crate::outcome::{Outcome, Refused};
 use crate::policy_terms;
 use crate::rekey::signing;
 use crate::state::group::Group;
@@ -28,20 +29,13 @@ pub fn authorise(
     identity: &MemberIdentity,
     request: &RegistrationRequest,
 ) -> Result<(), RefusalCause> {
-    admits(
-        group,
-        identity,
-        request.certificate.as_ref(),
-        request.remote.ip(),
-    )?;
+    let certificate = request.certificate.as_ref();
+    admits(group, identity, certificate, request.remote.ip())?;
     if group.policy.registration.is_gdoi_only() {
         return Err(RefusalCause::Protocol);
     }
-    let accepted = &group.policy.registration.proposals;
-    if !accepted
-        .iter()
-        .any(|proposal| ike_proposal(*proposal) == request.proposal)
-    {
+    let mut accepted = group.policy.registration.proposals.iter();
+    if !accepted.any(|proposal| ike_proposal(*proposal) == request.proposal) {
         // Another group of this key server accepts it, but what is weak there must not be enough here.
         return Err(RefusalCause::Proposal);
     }
@@ -85,14 +79,6 @@ pub fn could_speak_gdoi(
         }
 }
 
-/// Why no group is found by what a member says.
-pub fn unknown(group: &Identification) -> RefusalCause {
-    match group.group_id() {
-        Some(_) => RefusalCause::Group,
-        None => RefusalCause::GroupName,
-    }
-}
-
 /// Whether the group's policy names a member that registers from `address`, and it was not evicted.
 fn admits(
     group: &Group,
@@ -122,12 +108,8 @@ fn admits(
         return Err(RefusalCause::Identity);
     }
     let address = address.to_canonical();
-    if !authorization.addresses.is_empty()
-        && !authorization
-            .addresses
-            .iter()
-            .any(|net| net.contains(&address))
-    {
+    let networks = &authorization.addresses;
+    if !networks.is_empty() && !networks.iter().any(|net| net.contains(&address)) {
         return Err(RefusalCause::Address);
     }
     // A certificate may have several names, and whoever was evicted by one of them must not come back by another.
@@ -163,8 +145,19 @@ pub fn refusal(cause: RefusalCause) -> Refusal {
     }
 }
 
+/// The registration ID that the log gave, or why it gave none.
+pub(crate) fn admitted(outcome: &Outcome) -> Result<u64, RefusalCause> {
+    match outcome {
+        Outcome::Registered {
+            registration_id, ..
+        } => Ok(*registration_id),
+        Outcome::Refused(refused) => Err(cause_of(*refused)),
+        _ => Err(RefusalCause::Internal),
+    }
+}
+
 /// The cause that goes with the log's refusal.
-pub fn cause_of(refused: Refused) -> RefusalCause {
+fn cause_of(refused: Refused) -> RefusalCause {
     match refused {
         Refused::GroupNotFound => RefusalCause::Group,
         Refused::NoKeys => RefusalCause::NoKeys,
@@ -191,14 +184,9 @@ pub fn grant(group: &Group, registration_id: u64, time: LogTime) -> Option<Grant
     let rekey_sa = group.rekey_sa.as_ref()?;
     let signing_key = group.signing_key.as_ref()?;
     let algorithm = signing::algorithm_identifier(signing_key.algorithm);
-    let path = group
-        .tree
-        .tree()
-        .registration_keys(
-            member.leaf,
-            &keying_material::own(&rekey_sa.keying_material),
-        )
-        .ok()?;
+    let keys = keying_material::own(&rekey_sa.keying_material);
+    let tree = group.tree.tree();
+    let path = tree.registration_keys(member.leaf, &keys).ok()?;
     let mut grant = traffic_grant(group, member.sender_ids.clone(), time);
     let policy = group_policy::rekey_policy(rekey_sa, &group.policy, time, Some(&algorithm));
     grant.gsa.policies.insert(0, policy);
@@ -247,18 +235,14 @@ pub(crate) fn traffic_grant(group: &Group, sender_ids: Vec<u32>, time: LogTime) 
 /// Whether G-IKEv2 can say all that a member has to know to take part, without our private attributes. One that is told less
 /// would register, and then send what everybody drops.
 fn can_be_told(policy: &GroupPolicy) -> Result<(), RefusalCause> {
-    let mut associations = policy.security_associations.iter();
-    if associations
-        .clone()
-        .any(|association| association.encapsulation != Encapsulation::Raw)
-    {
+    let associations = || policy.security_associations.iter();
+    if associations().any(|it| it.encapsulation != Encapsulation::Raw) {
         return Err(RefusalCause::Encapsulation);
     }
-    if associations.any(|it| matches!(it.anti_replay, AntiReplay::TimeBased { .. })) {
+    if associations().any(|it| matches!(it.anti_replay, AntiReplay::TimeBased { .. })) {
         return Err(RefusalCause::AntiReplay);
     }
-    let mut associations = policy.security_associations.iter();
-    if !associations.all(policy_terms::has_exact_selectors) {
+    if !associations().all(policy_terms::has_exact_selectors) {
         return Err(RefusalCause::Rules);
     }
     match policy.rekey.transport {
@@ -270,12 +254,7 @@ fn can_be_told(policy: &GroupPolicy) -> Result<(), RefusalCause> {
 /// Whether capabilities (SAg, RFC 9838 §4.3) cover a group's policy: one linked set of proposals must have a cipher
 /// for every security association and the algorithms of the Rekey SA.
 fn covers(capabilities: &[Proposal], policy: &GroupPolicy) -> bool {
-    let mut numbers: Vec<u8> = capabilities
-        .iter()
-        .map(|proposal| proposal.number)
-        .collect();
-    numbers.sort_unstable();
-    numbers.dedup();
+    let numbers: BTreeSet<u8> = capabilities.iter().map(|it| it.number).collect();
     numbers.into_iter().any(|number| {
         let of = |protocol| {
             capabilities

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
 
 use crds::admin::error::{ErrorBody, ErrorCode};
-use crds::policy::{GroupPolicy, SignatureAlgorithm, ValidatedPolicy};
+use crds::admin::request::RekeyAccepted;
+use crds::policy::{GroupPolicy, ValidatedPolicy};
 use gikev2::Entropy;
 
-use super::changes::Wanted;
 use super::{KeyServer, Role};
 use crate::identity::MemberIdentity;
 use crate::outcome::{Outcome, Refused};
@@ -17,12 +17,14 @@ use crate::rekey::plan::Change;
 use crate::rekey::signing;
 use crate::secret::SecretBytes;
 use crate::state::command::{Action, CommandKey, SetSigningKey};
+use crate::state::group::Group;
+use crate::state::signing_key::algorithm_name;
 
 /// Names a request until its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AdminTicket(u64);
 
-/// A change an administrator asks for.
+/// A change an administrator asks for. `group` is the name of a group.
 #[derive(Clone, Debug, PartialEq)]
 pub enum AdminRequest {
     /// Sets a group's policy, making the group when it is new.
@@ -32,7 +34,6 @@ pub enum AdminRequest {
     },
     /// Makes the next keys current now.
     Rekey {
-        /// Name of the group.
         group: String,
         /// Whether all old keys are deleted.
         replace: bool,
@@ -40,29 +41,24 @@ pub enum AdminRequest {
         key_encryption_key: bool,
     },
     Evict {
-        /// Name of the group.
         group: String,
         /// Identity or registration ID.
         member: String,
     },
     /// Lets an evicted identity register again.
     Admit {
-        /// Name of the group.
         group: String,
         member: String,
     },
     /// Forgets members that ended without a word. No key changes now.
     Departed {
-        /// Name of the group.
         group: String,
         /// Their registration IDs. Those that are not in force any more are passed over.
         registration_ids: Vec<u64>,
     },
     /// Sets the signing key.
     ImportSigningKey {
-        /// Name of the group.
         group: String,
-        /// Label of the key.
         label: String,
         /// PKCS#8 DER.
         private_key: SecretBytes,
@@ -72,16 +68,11 @@ pub enum AdminRequest {
 }
 
 /// A request was carried out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminAnswer {
     Done,
     /// Keys changed; delivery goes on.
-    Rekeyed {
-        /// Generation of the group afterwards.
-        generation: u64,
-        /// Members that are told.
-        members: u32,
-    },
+    Rekeyed(RekeyAccepted),
 }
 
 /// A request was not carried out.
@@ -105,21 +96,12 @@ pub enum AdminError {
         "there is no member {member:?} in group {group:?}; the member list shows identities and registration IDs, and one \
          that is not registered is evicted by its identity with its kind, as in FQDN:web-0.shop.member.getvpn"
     )]
-    MemberNotFound {
-        /// Name of the group.
-        group: String,
-        member: String,
-    },
+    MemberNotFound { group: String, member: String },
     /// Nobody of this name was evicted.
     #[error(
         "{member:?} is not evicted from group {group:?}; the list of evicted members shows who is"
     )]
-    NotEvicted {
-        /// Name of the group.
-        group: String,
-        member: String,
-    },
-    /// The group has no keys yet.
+    NotEvicted { group: String, member: String },
     #[error("group {0:?} has no keys yet; it gets them as soon as its signing key is made")]
     NoKeys(String),
     /// The key cannot sign for the group.
@@ -175,6 +157,13 @@ impl AdminDesk {
         ticket
     }
 
+    /// A ticket that has its answer at once.
+    fn answered(&mut self, answer: AdminAnswer) -> AdminTicket {
+        let ticket = self.issue(None);
+        self.answer(ticket, Ok(answer));
+        ticket
+    }
+
     pub(super) fn answer(&mut self, ticket: AdminTicket, answer: Result<AdminAnswer, AdminError>) {
         if self.waiting.remove(&ticket).is_some() {
             self.answers.push_back((ticket, answer));
@@ -183,12 +172,7 @@ impl AdminDesk {
 
     /// A command that is not a rekey was applied.
     pub(super) fn settle(&mut self, key: &CommandKey, outcome: &Outcome) {
-        let Some(ticket) = self
-            .waiting
-            .iter()
-            .find(|(_, of)| of.as_ref() == Some(key))
-            .map(|(ticket, _)| *ticket)
-        else {
+        let Some((&ticket, _)) = self.waiting.iter().find(|(_, of)| **of == Some(*key)) else {
             return;
         };
         let answer = match outcome {
@@ -204,10 +188,9 @@ impl AdminDesk {
     }
 
     pub(super) fn fail_all(&mut self, error: &AdminError) {
-        let tickets: Vec<AdminTicket> = self.waiting.keys().copied().collect();
-        tickets
-            .into_iter()
-            .for_each(|ticket| self.answer(ticket, Err(error.clone())));
+        let tickets = std::mem::take(&mut self.waiting).into_keys();
+        let failed = tickets.map(|ticket| (ticket, Err(error.clone())));
+        self.answers.extend(failed);
     }
 }
 
@@ -236,15 +219,12 @@ impl KeyServer {
                 replace,
                 key_encryption_key,
             } => {
-                let group_id = self.group_with_keys(&group)?;
+                let (group_id, state) = self.group_of(&group)?;
+                if state.rekey_sa.is_none() {
+                    return Err(AdminError::NoKeys(group));
+                }
                 if key_encryption_key {
-                    self.want(
-                        group_id,
-                        Wanted {
-                            change: Change::KeyEncryptionKey,
-                            ticket: None,
-                        },
-                    );
+                    self.want(group_id, Change::KeyEncryptionKey, None);
                 }
                 self.want_for_admin(group_id, Change::Trigger { replace })
             }
@@ -256,18 +236,14 @@ impl KeyServer {
                     .or_else(|| MemberIdentity::from_exact(&member))
                     .ok_or(AdminError::MemberNotFound { group, member })?;
                 if state.members.evicted().contains(&identity) {
-                    let ticket = self.desk.issue(None);
-                    self.desk.answer(ticket, self.evicted_before(group_id));
-                    return Ok(ticket);
+                    return Ok(self.desk.answered(self.evicted_before(group_id)));
                 }
                 self.want_for_admin(group_id, Change::Evict { identity })
             }
             AdminRequest::Admit { group, member } => {
                 let (group_id, state) = self.group_of(&group)?;
-                let identity = state
-                    .members
-                    .evicted()
-                    .iter()
+                let mut evicted = state.members.evicted().iter();
+                let identity = evicted
                     .find(|identity| identity.is_named(&member))
                     .cloned()
                     .ok_or(AdminError::NotEvicted { group, member })?;
@@ -286,11 +262,9 @@ impl KeyServer {
                 private_key,
                 overwrite,
             } => {
-                let (group_id, state) = self.group_of(&group)?;
-                let algorithm = state.policy.rekey.signature;
-                let change =
-                    signing_key_change(group_id, label, algorithm, private_key, overwrite)?;
-                self.propose_for_admin(now, Action::SetSigningKey(change), entropy)
+                let (_, state) = self.group_of(&group)?;
+                let action = set_signing_key(&state.policy, label, private_key, overwrite)?;
+                self.propose_for_admin(now, action, entropy)
             }
         };
         self.advance(now, entropy);
@@ -316,9 +290,8 @@ impl KeyServer {
             .state
             .group(group_id)
             .ok_or_else(|| AdminError::GroupNotFound(group_id.to_string()))?;
-        let algorithm = group.policy.rekey.signature;
-        let change = signing_key_change(group_id, label, algorithm, private_key, false)?;
-        self.propose(now, Action::SetSigningKey(change), entropy);
+        let action = set_signing_key(&group.policy, label, private_key, false)?;
+        self.propose(now, action, entropy);
         Ok(())
     }
 
@@ -342,13 +315,7 @@ impl KeyServer {
 
     fn want_for_admin(&mut self, group_id: u32, change: Change) -> AdminTicket {
         let ticket = self.desk.issue(None);
-        self.want(
-            group_id,
-            Wanted {
-                change,
-                ticket: Some(ticket),
-            },
-        );
+        self.want(group_id, change, Some(ticket));
         ticket
     }
 
@@ -362,37 +329,28 @@ impl KeyServer {
         self.desk.issue(Some(key))
     }
 
-    fn group_of(&self, name: &str) -> Result<(u32, &crate::state::group::Group), AdminError> {
+    fn group_of(&self, name: &str) -> Result<(u32, &Group), AdminError> {
         self.state
             .group_named(name)
             .ok_or_else(|| AdminError::GroupNotFound(name.to_owned()))
     }
-
-    fn group_with_keys(&self, name: &str) -> Result<u32, AdminError> {
-        let (group_id, group) = self.group_of(name)?;
-        if group.rekey_sa.is_none() {
-            return Err(AdminError::NoKeys(name.to_owned()));
-        }
-        Ok(group_id)
-    }
 }
 
-fn signing_key_change(
-    group_id: u32,
+fn set_signing_key(
+    policy: &GroupPolicy,
     label: String,
-    algorithm: SignatureAlgorithm,
     private_key: SecretBytes,
     overwrite: bool,
-) -> Result<SetSigningKey, AdminError> {
-    let public_key = signing::public_key(&private_key, algorithm).map_err(|_| {
-        AdminError::SigningKey(crate::state::signing_key::algorithm_name(algorithm))
-    })?;
-    Ok(SetSigningKey {
-        group_id,
+) -> Result<Action, AdminError> {
+    let algorithm = policy.rekey.signature;
+    let public_key = signing::public_key(&private_key, algorithm)
+        .map_err(|_| AdminError::SigningKey(algorithm_name(algorithm)))?;
+    Ok(Action::SetSigningKey(SetSigningKey {
+        group_id: policy.group_id,
         label,
         algorithm,
         private_key,
         public_key,
         overwrite,
-    })
+    }))
 }

@@ -6,10 +6,11 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
+use crds::admin::request::RekeyAccepted;
 use gikev2::Entropy;
 
 use super::KeyServer;
-use super::admin::{AdminAnswer, AdminError};
+use super::admin::AdminAnswer;
 use crate::identity::MemberIdentity;
 use crate::secret::SecretBytes;
 use crate::state::command::{Action, CommandKey, Register};
@@ -20,9 +21,9 @@ const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0
 
 impl KeyServer {
     /// The answer for one that is evicted already.
-    pub(super) fn evicted_before(&self, group_id: u32) -> Result<AdminAnswer, AdminError> {
+    pub(super) fn evicted_before(&self, group_id: u32) -> AdminAnswer {
         let group = self.state.group(group_id);
-        Ok(AdminAnswer::Rekeyed {
+        AdminAnswer::Rekeyed(RekeyAccepted {
             generation: group.map_or(0, |group| group.generation),
             members: 0,
         })

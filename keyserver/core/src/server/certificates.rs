@@ -8,12 +8,11 @@ use std::time::{Duration, Instant};
 
 use gikev2::Entropy;
 
-use super::changes::Wanted;
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::rekey::plan::Change;
 use crate::state::State;
-use crate::state::command::{Action, Excluded, Register};
+use crate::state::command::{Excluded, Register};
 
 /// Time for clocks that differ, and for registrations under way.
 const GRACE_MS: u64 = 10_000;
@@ -107,11 +106,7 @@ impl KeyServer {
                     remote: member.remote,
                 });
             }
-            let action = Action::RemoveMembers {
-                group_id,
-                registration_ids,
-            };
-            let key = self.propose(now, action, entropy);
+            let key = self.propose_removal(now, group_id, registration_ids, entropy);
             let work = self.work.entry(group_id).or_default();
             work.expiring = Some(key);
             work.expired.extend(told);
@@ -128,11 +123,7 @@ impl KeyServer {
             Change::KeyEncryptionKey
         };
         for change in [first, Change::Trigger { replace: true }] {
-            let wanted = Wanted {
-                change,
-                ticket: None,
-            };
-            self.want(group_id, wanted);
+            self.want(group_id, change, None);
         }
     }
 }

@@ -3,18 +3,19 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use crds::policy::SignatureAlgorithm;
+use crds::admin::request::RekeyAccepted;
 use gikev2::Entropy;
 
 use super::admin::{AdminAnswer, AdminError, AdminTicket};
 use super::holding::HeldBack;
+use super::proposals::Proposals;
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::outcome::{Outcome, Refused};
 use crate::rekey::delivery::Delivery;
 use crate::rekey::plan::{Change, Planner};
 use crate::rekey::schedule::{self, Need};
-use crate::state::command::{Action, Command, CommandKey, Excluded};
+use crate::state::command::{Action, CommandKey, Excluded};
 use crate::state::group::Group;
 
 /// How long the traffic keys after an eviction wait for the others to have the new key encryption key.
@@ -33,7 +34,7 @@ pub(super) struct GroupWork {
     pub(super) held: HeldBack,
     pub(super) delivery: Delivery,
     retry_at: Option<Instant>,
-    signing_key_asked: Option<Instant>,
+    pub(super) signing_key_asked: Option<Instant>,
     pub(super) all_acknowledged: bool,
     /// Registrations that may lack the access list in force; `None` while that is not known.
     pub(super) without_list: Option<BTreeSet<u64>>,
@@ -49,9 +50,9 @@ pub(super) struct GroupWork {
 
 /// A change an administrator asked for.
 #[derive(Debug, Clone)]
-pub(super) struct Wanted {
-    pub(super) change: Change,
-    pub(super) ticket: Option<AdminTicket>,
+struct Wanted {
+    change: Change,
+    ticket: Option<AdminTicket>,
 }
 
 #[derive(Debug)]
@@ -66,6 +67,12 @@ impl GroupWork {
         self.held.is_empty() && self.delivery.is_idle()
     }
 
+    /// Whether a change is on its way through the log.
+    fn is_in_flight(&self, proposals: &Proposals) -> bool {
+        let in_flight = self.in_flight.as_ref();
+        in_flight.is_some_and(|it| proposals.contains(&it.key))
+    }
+
     /// Whether every member of `group` has its access list.
     fn all_have_list(&self, group: &Group) -> bool {
         let without = self.without_list.as_ref();
@@ -75,13 +82,10 @@ impl GroupWork {
 
 impl KeyServer {
     /// Queues a change an administrator asked for.
-    pub(super) fn want(&mut self, group_id: u32, wanted: Wanted) {
+    pub(super) fn want(&mut self, group_id: u32, change: Change, ticket: Option<AdminTicket>) {
         self.agenda.look_at_all();
-        self.work
-            .entry(group_id)
-            .or_default()
-            .wanted
-            .push_back(wanted);
+        let work = self.work.entry(group_id).or_default();
+        work.wanted.push_back(Wanted { change, ticket });
     }
 
     /// Plans what is wanted or due in those of `groups` that have nothing in flight.
@@ -99,11 +103,7 @@ impl KeyServer {
 
     fn start_change(&mut self, now: Instant, group_id: u32, entropy: &mut dyn Entropy) {
         let work = self.work.entry(group_id).or_default();
-        if work
-            .in_flight
-            .as_ref()
-            .is_some_and(|in_flight| self.proposals.contains(&in_flight.key))
-        {
+        if work.is_in_flight(&self.proposals) {
             return;
         }
         work.in_flight = None;
@@ -113,18 +113,22 @@ impl KeyServer {
         let Some(group) = self.state.group(group_id) else {
             return;
         };
-        let wanted = match next_wanted(group, work) {
-            Some(wanted) => Some(wanted),
-            None if self.change_due(now, group_id).is_some_and(|due| due <= now) => None,
-            None => return,
-        };
+        let wanted = work.wanted.pop_front_if(|_| next_wanted_ready(group));
+        if wanted.is_none() && self.change_due(now, group_id).is_none_or(|due| due > now) {
+            return;
+        }
         let scheduled = self.scheduled(now, group_id);
         let ahead = self.doubts.ahead(group_id).unwrap_or_default();
         let change = match (&wanted, schedule::next(group, self.clock.read(now))) {
             (Some(wanted), _) => wanted.change.clone(),
             (None, _) if scheduled.is_none_or(|due| due > now) => Change::Time { ahead },
             (None, Some((_, Need::SigningKey))) => {
-                self.ask_for_signing_key(now, group_id);
+                self.work.entry(group_id).or_default().signing_key_asked = Some(now);
+                self.audit.push_back(AuditEvent::SigningKeyNeeded {
+                    group_id,
+                    group: group.policy.name.clone(),
+                    algorithm: group.policy.rekey.signature,
+                });
                 return;
             }
             (None, Some((_, need))) => Change::Due(need),
@@ -184,21 +188,6 @@ impl KeyServer {
         }
     }
 
-    fn ask_for_signing_key(&mut self, now: Instant, group_id: u32) {
-        let Some(group) = self.state.group(group_id) else {
-            return;
-        };
-        let (name, algorithm): (String, SignatureAlgorithm) =
-            (group.policy.name.clone(), group.policy.rekey.signature);
-        let work = self.work.entry(group_id).or_default();
-        work.signing_key_asked = Some(now);
-        self.audit.push_back(AuditEvent::SigningKeyNeeded {
-            group_id,
-            group: name,
-            algorithm,
-        });
-    }
-
     /// When a group's next change is due; `None` when nothing is, or something is in flight.
     fn change_due(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let scheduled = self.scheduled(now, group_id)?;
@@ -214,29 +203,23 @@ impl KeyServer {
     fn scheduled(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let group = self.state.group(group_id)?;
         let work = self.work.get(&group_id);
-        if work.is_some_and(|work| {
-            work.in_flight
-                .as_ref()
-                .is_some_and(|it| self.proposals.contains(&it.key))
-        }) {
+        if work.is_some_and(|work| work.is_in_flight(&self.proposals)) {
             return None;
         }
         let (due, need) = schedule::next(group, self.clock.read(now))?;
         let mut due = self.clock.instant_of(now, due);
         if let Some(work) = work {
-            if need == Need::EvictionTrafficKeys && !work.is_idle() {
-                let committed = group.sent.last().map(|sent| sent.committed);
-                let patience = committed.map(|at| {
-                    self.clock
-                        .instant_of(now, at.plus_millis(EVICTION_PATIENCE_MS))
-                });
-                due = due.max(patience.unwrap_or(due));
+            if need == Need::EvictionTrafficKeys
+                && !work.is_idle()
+                && let Some(sent) = group.sent.last()
+            {
+                let patience = sent.committed.plus_millis(EVICTION_PATIENCE_MS);
+                due = due.max(self.clock.instant_of(now, patience));
             }
-            if need == Need::SigningKey {
-                due = due.max(
-                    work.signing_key_asked
-                        .map_or(due, |asked| asked + SIGNING_KEY_PATIENCE),
-                );
+            if need == Need::SigningKey
+                && let Some(asked) = work.signing_key_asked
+            {
+                due = due.max(asked + SIGNING_KEY_PATIENCE);
             }
             if !work.wanted.is_empty() && next_wanted_ready(group) {
                 due = now;
@@ -254,117 +237,26 @@ impl KeyServer {
         self.agenda.next(now)
     }
 
-    /// A command was applied: what follows from it here. `first` is false for one that was applied before, and `excluded` what
-    /// [`Self::excluded_by`] said of it.
-    pub(super) fn follow_up(
-        &mut self,
-        now: Instant,
-        command: &Command,
-        outcome: &Outcome,
-        first: bool,
-        excluded: Vec<String>,
-        entropy: &mut dyn Entropy,
-    ) {
-        match &command.action {
-            // What follows from the end of a delivery needs what was known before it.
-            Action::Tick | Action::Delivered { .. } => {}
-            Action::Register(register) => {
-                if let Outcome::Registered {
-                    replaced,
-                    registration_id,
-                } = outcome
-                {
-                    if first {
-                        let (time, pace) = (self.state.time(), &mut self.registrations.pace);
-                        pace.count(time, register.group_id, &register.identity);
-                        let ends = &mut self.certificate_ends;
-                        ends.note(&self.role, register, *registration_id);
-                    }
-                    if let Some(replaced) = replaced {
-                        if let Some(work) = self.work.get_mut(&register.group_id) {
-                            work.delivery.handle_replaced(now, *replaced);
-                        }
-                        self.acknowledged_at.remove(replaced);
-                    }
-                }
-                self.answer_registration(now, &command.key, outcome, entropy);
-                self.settle_change(register.group_id, &command.key, outcome);
-            }
-            Action::Rekey(rekey) => {
-                if matches!(outcome, Outcome::Rekeyed { .. }) {
-                    self.doubts.settle(rekey.group_id);
-                }
-                if first {
-                    self.announce(now, rekey, outcome, excluded);
-                }
-                self.settle_change(rekey.group_id, &command.key, outcome);
-            }
-            Action::RemoveMembers {
-                group_id,
-                registration_ids,
-            } => {
-                if first {
-                    let group = self.group_name(*group_id);
-                    self.audit.push_back(AuditEvent::Removed {
-                        group,
-                        registration_ids: registration_ids.clone(),
-                    });
-                    registration_ids
-                        .iter()
-                        .for_each(|id| _ = self.acknowledged_at.remove(id));
-                }
-                let work = self.work.get_mut(group_id);
-                let expiring = work.and_then(|it| it.expiring.take_if(|key| *key == command.key));
-                if expiring.is_some() {
-                    self.replace_keys_of_expired(*group_id);
-                }
-                self.desk.settle(&command.key, outcome);
-            }
-            Action::SetSenderIdsAside { group_id, .. } => {
-                self.take_set_aside(*group_id, &command.key, outcome);
-            }
-            Action::DeleteGroup { group_id } => {
-                self.doubts.settle(*group_id);
-                self.abandon_changes(*group_id);
-                self.emergency.forget_group(*group_id);
-                self.desk.settle(&command.key, outcome);
-            }
-            Action::SetSigningKey(change) => {
-                if let Some(work) = self.work.get_mut(&change.group_id) {
-                    work.signing_key_asked = None;
-                }
-                self.desk.settle(&command.key, outcome);
-            }
-            Action::PutGroup(_) | Action::Admit { .. } => self.desk.settle(&command.key, outcome),
-        }
-    }
-
     /// The group is gone, and with it what was to change.
-    fn abandon_changes(&mut self, group_id: u32) {
+    pub(super) fn abandon_changes(&mut self, group_id: u32) {
         let Some(work) = self.work.remove(&group_id) else {
             return;
         };
         let in_flight = work.in_flight.and_then(|in_flight| in_flight.wanted);
-        for ticket in work
-            .wanted
-            .into_iter()
-            .chain(in_flight)
-            .filter_map(|wanted| wanted.ticket)
-        {
+        let wanted = work.wanted.into_iter().chain(in_flight);
+        for ticket in wanted.filter_map(|wanted| wanted.ticket) {
             let gone = AdminError::Refused(Refused::GroupNotFound);
             self.desk.answer(ticket, Err(gone));
         }
     }
 
     /// A planned change came back from the log.
-    fn settle_change(&mut self, group_id: u32, key: &CommandKey, outcome: &Outcome) {
+    pub(super) fn settle_change(&mut self, group_id: u32, key: &CommandKey, outcome: &Outcome) {
         let Some(work) = self.work.get_mut(&group_id) else {
             return;
         };
-        let Some(in_flight) = work.in_flight.take_if(|in_flight| in_flight.key == *key) else {
-            return;
-        };
-        let Some(wanted) = in_flight.wanted else {
+        let in_flight = work.in_flight.take_if(|in_flight| in_flight.key == *key);
+        let Some(wanted) = in_flight.and_then(|in_flight| in_flight.wanted) else {
             return;
         };
         let answer = match outcome {
@@ -376,14 +268,13 @@ impl KeyServer {
                 return;
             }
             // It was evicted while this waited for its turn.
-            Outcome::Refused(Refused::Evicted) => self.evicted_before(group_id),
+            Outcome::Refused(Refused::Evicted) => Ok(self.evicted_before(group_id)),
             Outcome::Rekeyed { generation, number } => {
-                let group = self.state.group(group_id);
-                let sent = number.and_then(|number| group.and_then(|group| group.sent.get(number)));
-                Ok(AdminAnswer::Rekeyed {
+                let sent = number.and_then(|number| self.sent(group_id, number));
+                Ok(AdminAnswer::Rekeyed(RekeyAccepted {
                     generation: *generation,
                     members: sent.map_or(0, |sent| sent.addressed),
-                })
+                }))
             }
             Outcome::Done | Outcome::SenderIdsSetAside { .. } => Ok(AdminAnswer::Done),
             Outcome::Refused(refused) => Err(AdminError::Refused(*refused)),
@@ -397,12 +288,4 @@ impl KeyServer {
 /// Whether the group can take an administrator's change now: an eviction is finished and keys exist.
 fn next_wanted_ready(group: &Group) -> bool {
     group.rekey_sa.is_some() && !group.eviction_pending
-}
-
-fn next_wanted(group: &Group, work: &mut GroupWork) -> Option<Wanted> {
-    if next_wanted_ready(group) {
-        work.wanted.pop_front()
-    } else {
-        None
-    }
 }

@@ -58,7 +58,7 @@ impl KeyServer {
         let Action::Rekey(rekey) = &command.action else {
             return Vec::new();
         };
-        let excluded = rekey.rekey_sa.iter().flat_map(|sa| &sa.excluded);
+        let excluded = rekey.excluded();
         let group = self.state.group(rekey.group_id);
         excluded
             .filter_map(|it| group?.members.get(it.registration_id))
@@ -100,19 +100,14 @@ impl KeyServer {
         }
         let mut told = Vec::new();
         if sent.transport == RekeyTransport::Unicast {
-            let expired = self
-                .work
-                .get_mut(&rekey.group_id)
-                .map(|work| &mut work.expired);
-            let expired = expired.filter(|_| rekey.rekey_sa.is_some());
-            let expired = expired.map(std::mem::take).unwrap_or_default();
-            let excluded = rekey.rekey_sa.iter().flat_map(|sa| &sa.excluded);
-            let excluded = excluded.chain(&expired);
+            let work = self.work.get_mut(&rekey.group_id);
+            let work = work.filter(|_| rekey.rekey_sa.is_some());
+            let expired = work.map_or(Vec::new(), |work| std::mem::take(&mut work.expired));
             // Which protocol they spoke is not known any more. They pass over what is of the other.
             let datagrams = &sent.message.datagrams;
-            told.extend(
-                excluded.flat_map(|it| self.addressed(it.remote, it.local.port(), datagrams)),
-            );
+            for it in rekey.excluded().chain(&expired) {
+                told.extend(self.addressed(it.remote, it.local.port(), datagrams));
+            }
         }
         let work = self.work.entry(rekey.group_id).or_default();
         if !sent.delivered && tells_traffic_keys(sent) {
@@ -173,12 +168,7 @@ impl KeyServer {
                 self.agenda.set(group_id, Some(now));
             }
             for over in finished {
-                if self
-                    .state
-                    .group(group_id)
-                    .and_then(|group| group.sent.get(over.number))
-                    .is_some()
-                {
+                if self.sent(group_id, over.number).is_some() {
                     let action = Action::Delivered {
                         group_id,
                         number: over.number,
@@ -211,19 +201,22 @@ impl KeyServer {
         port: u16,
         datagrams: impl IntoIterator<Item = &'a Vec<u8>>,
     ) -> Vec<Transmit> {
-        let Some(local) = self.source_for(remote, port).filter(|_| remote.port() != 0) else {
+        let mut own = self.own.addresses.iter();
+        let own = own.find(|own| own.is_ipv4() == remote.is_ipv4() && remote.port() != 0);
+        let Some(local) = own.map(|own| SocketAddr::new(*own, port)) else {
             return Vec::new();
         };
-        let payloads = datagrams
-            .into_iter()
-            .map(|datagram| with_marker(local, remote, datagram.clone()));
-        payloads
-            .map(|payload| Transmit {
-                local,
-                remote,
-                payload,
-            })
-            .collect()
+        let transmit = |datagram: &Vec<u8>| Transmit {
+            local,
+            remote,
+            payload: with_marker(local, remote, datagram.clone()),
+        };
+        datagrams.into_iter().map(transmit).collect()
+    }
+
+    /// The rekey `number` of a group, as long as the state has it.
+    pub(super) fn sent(&self, group_id: u32, number: u64) -> Option<&SentRekey> {
+        self.state.group(group_id)?.sent.get(number)
     }
 
     /// The rekey whose delivery `action` ends. The state forgets it with its end when there are newer ones.
@@ -236,7 +229,7 @@ impl KeyServer {
         else {
             return None;
         };
-        let sent = self.state.group(*group_id)?.sent.get(*number)?;
+        let sent = self.sent(*group_id, *number)?;
         (!sent.delivered).then(|| EndedDelivery {
             group_id: *group_id,
             sent: sent.clone(),
@@ -252,12 +245,7 @@ impl KeyServer {
         own: bool,
         entropy: &mut dyn Entropy,
     ) {
-        let EndedDelivery {
-            group_id,
-            sent,
-            silent,
-        } = ended;
-        let group_id = *group_id;
+        let (group_id, sent, silent) = (ended.group_id, &ended.sent, &ended.silent);
         let Some(group) = self.state.group(group_id) else {
             return;
         };
@@ -272,27 +260,14 @@ impl KeyServer {
             && let Some(work) = self.work.get_mut(&group_id)
         {
             work.note_list(group, sent, silent);
-        }
-        if group
-            .sent
-            .last()
-            .is_some_and(|last| last.number == sent.number)
-        {
-            // Without acknowledgements nobody knows what arrived.
-            let unicast = sent.transport == RekeyTransport::Unicast;
-            let all_answer = || {
-                group
-                    .members
-                    .iter()
-                    .filter(|member| sent.addresses(member))
-                    .all(|it| it.acknowledges)
-            };
-            if let Some(work) = self.work.get_mut(&group_id)
-                && tells_traffic_keys(sent)
-            {
+            if group.sent.last().map(|last| last.number) == Some(sent.number) {
                 // Who registered again has all keys.
                 let all_told = silent.iter().all(|id| group.members.get(*id).is_none());
-                work.all_acknowledged = all_told && unicast && work.is_idle() && all_answer();
+                // Without acknowledgements nobody knows what arrived.
+                let unicast = sent.transport == RekeyTransport::Unicast;
+                let mut addressed = group.members.iter().filter(|it| sent.addresses(it));
+                work.all_acknowledged =
+                    all_told && unicast && work.is_idle() && addressed.all(|it| it.acknowledges);
             }
         }
         if self.role != Role::Primary {
@@ -306,14 +281,7 @@ impl KeyServer {
             .map(|member| member.registration_id)
             .collect();
         if !registration_ids.is_empty() {
-            self.propose(
-                now,
-                Action::RemoveMembers {
-                    group_id,
-                    registration_ids,
-                },
-                entropy,
-            );
+            self.propose_removal(now, group_id, registration_ids, entropy);
         }
     }
 

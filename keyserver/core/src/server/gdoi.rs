@@ -1,4 +1,4 @@
-//! Members that speak GDOI (RFC 6407): their registrations in two steps, and their acknowledgements.
+//! Members that speak GDOI (RFC 6407): their registrations in two steps.
 //!
 //! First a member asks for the policy, which changes nothing. When it accepts, its registration is committed like any other, and
 //! it gets the keys that belong to that policy.
@@ -8,27 +8,22 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use gdoi::phase1::Credentials;
-use gdoi::push::acknowledgement;
 use gdoi::responder::{
     Config, Event, PreSharedKeys, RegistrationHandle, RegistrationRequest, Responder,
 };
 use gdoi::wire::{ExchangeType, Header, KeyDownload, NotifyType, SenderIds, is_message};
 use gikev2::Entropy;
 use gikev2::exchange::datagram::without_marker;
-use gikev2::wire::Identification;
 
 use super::{KeyServer, Role};
 use crate::audit::{AuditEvent, RefusalCause};
 use crate::gdoi_policy;
 use crate::identity::MemberIdentity;
-use crate::keying_material;
 use crate::outcome::Outcome;
 use crate::registration;
 use crate::secret::SecretBytes;
 use crate::state::command::{Action, CommandKey, Register};
-use crate::state::group::Group;
 use crate::state::key_tree::JOIN_ENTROPY_OCTETS;
-use crate::state::membership::Member;
 
 /// The end of members that speak GDOI.
 pub(super) struct Gdoi {
@@ -149,37 +144,20 @@ impl KeyServer {
     ) {
         let certificate = request.certificate.as_ref();
         let identity = MemberIdentity::new(&request.identity, certificate.map(|it| it.subject()));
-        let known = request
-            .group
-            .group_id()
-            .and_then(|id| self.state.group(id).map(|group| (id, group)));
-        let told =
-            known
-                .ok_or(registration::unknown(&request.group))
-                .and_then(|(group_id, group)| {
-                    registration::authorise_gdoi(
-                        group,
-                        &identity,
-                        certificate,
-                        request.remote.ip(),
-                    )?;
-                    self.hold_to_pace(now, group_id, &identity)?;
-                    if self.role == Role::NoQuorum {
-                        return Err(RefusalCause::NoQuorum);
-                    }
-                    let told = gdoi_policy::registration(group, self.group_time(now));
-                    Ok((
-                        group_id,
-                        group.generation,
-                        told.ok_or(RefusalCause::NoKeys)?,
-                    ))
-                });
-        let (group_id, generation, told) = match told {
-            Ok(told) => told,
-            Err(cause) => {
-                let refused = (&request.group, &identity, request.remote);
-                return self.refuse_gdoi(handle, refused, cause, entropy);
+        let decide = || {
+            let (group_id, group) = self.group_asked_for(&request.group)?;
+            registration::authorise_gdoi(group, &identity, certificate, request.remote.ip())?;
+            self.hold_to_pace(now, group_id, &identity)?;
+            if self.role == Role::NoQuorum {
+                return Err(RefusalCause::NoQuorum);
             }
+            let told = gdoi_policy::registration(group, self.group_time(now));
+            let told = told.ok_or(RefusalCause::NoKeys)?;
+            Ok((group_id, group.generation, told))
+        };
+        let (group_id, generation, told) = match decide() {
+            Ok(told) => told,
+            Err(cause) => return self.refuse_gdoi(handle, &request, &identity, cause, entropy),
         };
         let Some(gdoi) = &mut self.gdoi else { return };
         // A stale handle means that the member has given up.
@@ -210,9 +188,8 @@ impl KeyServer {
             .any(|(_, it)| it.group_id == offered.group_id && it.identity == offered.identity);
         let paced = self.hold_to_pace(now, offered.group_id, &offered.identity);
         if twice || paced.is_err() {
-            let request = &offered.request;
-            let refused = (&request.group, &offered.identity, request.remote);
-            return self.refuse_gdoi(handle, refused, RefusalCause::TooOften, entropy);
+            let cause = RefusalCause::TooOften;
+            return self.refuse_gdoi(handle, &offered.request, &offered.identity, cause, entropy);
         }
         let group = self.state.group(offered.group_id);
         let gdoi = group.and_then(|group| group.policy.registration.gdoi);
@@ -252,24 +229,16 @@ impl KeyServer {
             return;
         };
         let group = self.state.group(offered.group_id);
-        let granted = match outcome {
-            Outcome::Registered {
-                registration_id, ..
-            } => group
-                // Between the two steps came other keys: the member begins again.
-                .filter(|group| group.generation == offered.generation)
-                .and_then(|group| Some((group, group.members.get(*registration_id)?)))
-                .ok_or(RefusalCause::TimedOut),
-            Outcome::Refused(refused) => Err(registration::cause_of(*refused)),
-            _ => Err(RefusalCause::Internal),
-        };
-        let remote = offered.request.remote;
+        let granted = registration::admitted(outcome).and_then(|registration_id| {
+            // Between the two steps came other keys: the member begins again.
+            let group = group.filter(|group| group.generation == offered.generation);
+            let member = group.and_then(|group| group.members.get(registration_id));
+            group.zip(member).ok_or(RefusalCause::TimedOut)
+        });
+        let (request, identity) = (&offered.request, &offered.identity);
         let (group, member) = match granted {
             Ok(granted) => granted,
-            Err(cause) => {
-                let refused = (&offered.request.group, &offered.identity, remote);
-                return self.refuse_gdoi(handle, refused, cause, entropy);
-            }
+            Err(cause) => return self.refuse_gdoi(handle, request, identity, cause, entropy),
         };
         offered.keys.sender_ids = group.policy.needs_sender_ids().then(|| SenderIds {
             bits: group.policy.sender_id_bits,
@@ -278,9 +247,9 @@ impl KeyServer {
         let last = group.rekey_sa.as_ref().map_or(0, |sa| sa.next_message_id);
         let registered = AuditEvent::Registered {
             group: group.policy.name.clone(),
-            identity: offered.identity.to_string(),
+            identity: identity.to_string(),
             registration_id: member.registration_id,
-            remote,
+            remote: request.remote,
             sender_ids: member.sender_ids.clone(),
             gdoi: true,
         };
@@ -294,7 +263,8 @@ impl KeyServer {
     fn refuse_gdoi(
         &mut self,
         handle: RegistrationHandle,
-        (group, identity, remote): (&Identification, &MemberIdentity, SocketAddr),
+        request: &RegistrationRequest,
+        identity: &MemberIdentity,
         cause: RefusalCause,
         entropy: &mut dyn Entropy,
     ) {
@@ -313,53 +283,10 @@ impl KeyServer {
             let _stale = gdoi.responder.refuse(handle, notification, entropy);
         }
         self.audit.push_back(AuditEvent::Refused {
-            group: self.asked_for(group),
+            group: self.asked_for(&request.group),
             identity: identity.to_string(),
-            remote,
+            remote: request.remote,
             cause,
         });
     }
-
-    /// Takes in an acknowledgement (RFC 8263). Whoever has the KEK can make one in the name of any member.
-    fn handle_push_acknowledgement(&mut self, now: Instant, remote: SocketAddr, message: &[u8]) {
-        let Ok(acknowledgement) = acknowledgement::parse(message) else {
-            return;
-        };
-        let identity = MemberIdentity::new(&acknowledgement.identity, None);
-        let found = self.state.groups().iter().find_map(|(group_id, group)| {
-            let sent = group.sent.undelivered().find(|sent| {
-                gdoi_policy::kek_spi(sent.message.spi) == acknowledgement.spi
-                    && sent.message.message_id.checked_add(1) == Some(acknowledgement.sequence)
-            })?;
-            // The rekey may have replaced its own KEK.
-            let mut keks = keying_material::keks(&group.rekey_sa.as_ref()?.keying_material);
-            let authentic = keks.any(|octets| {
-                let kek = gikev2::Secret::from_slice(octets);
-                gdoi::push::Kek::new(acknowledgement.spi, &kek)
-                    .is_some_and(|kek| acknowledgement.verify(&kek))
-            });
-            let member = authentic.then(|| acknowledging(group, &identity, remote))??;
-            sent.addresses(member)
-                .then_some((*group_id, sent.number, member.registration_id))
-        });
-        if let Some((group_id, number, registration_id)) = found {
-            self.note_acknowledgement(now, group_id, number, registration_id);
-        }
-    }
-}
-
-/// The member that an acknowledgement from `remote` is of. It names its own address, which is not its identity when it has a
-/// certificate or is behind a NAT.
-fn acknowledging<'a>(
-    group: &'a Group,
-    named: &MemberIdentity,
-    remote: SocketAddr,
-) -> Option<&'a Member> {
-    let named = group.members.by_identity(named);
-    let named = named.filter(|member| member.speaks_gdoi());
-    let is_there = |member: &&Member| member.speaks_gdoi() && member.remote == remote;
-    named
-        .filter(is_there)
-        .or_else(|| group.members.iter().filter(is_there).last())
-        .or(named)
 }

@@ -1,12 +1,10 @@
-//! Registrations and acknowledgements: what members send.
+//! Registrations by G-IKEv2: from the request through the log to the answer.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use gikev2::Entropy;
-use gikev2::exchange::datagram::without_marker;
-use gikev2::rekey::acknowledgement;
 use gikev2::responder::{Event, IkeSaHandle, RegistrationHandle, RegistrationRequest};
 use gikev2::wire::{Identification, NotifyType};
 
@@ -18,6 +16,7 @@ use crate::outcome::Outcome;
 use crate::registration;
 use crate::secret::SecretBytes;
 use crate::state::command::{Action, CommandKey, Register};
+use crate::state::group::Group;
 use crate::state::key_tree::JOIN_ENTROPY_OCTETS;
 use crate::state::spi::DataSpi;
 
@@ -48,11 +47,17 @@ struct Asked {
 
 #[derive(Debug)]
 struct Waiting {
-    handle: RegistrationHandle,
+    applicant: Applicant,
     group_id: u32,
+    deadline: Instant,
+}
+
+/// Who asks to be registered, and where the answer goes.
+#[derive(Debug)]
+struct Applicant {
+    handle: RegistrationHandle,
     identity: MemberIdentity,
     remote: SocketAddr,
-    deadline: Instant,
 }
 
 impl Registrations {
@@ -82,10 +87,9 @@ impl KeyServer {
                     reason,
                     remote,
                 } => {
+                    let id = group.group_id();
                     self.audit.push_back(AuditEvent::Left {
-                        group: group
-                            .group_id()
-                            .map_or_else(String::new, |id| self.group_name(id)),
+                        group: id.map_or_else(String::new, |id| self.group_name(id)),
                         identity: identity.to_string(),
                         remote,
                         policy_unusable: reason == NotifyType::NO_PROPOSAL_CHOSEN,
@@ -95,10 +99,9 @@ impl KeyServer {
                 Event::Authenticated {
                     identity, remote, ..
                 } => {
-                    self.audit.push_back(AuditEvent::Authenticated {
-                        identity: identity.to_string(),
-                        remote,
-                    });
+                    let identity = identity.to_string();
+                    self.audit
+                        .push_back(AuditEvent::Authenticated { identity, remote });
                 }
                 // This key server rekeys by GSA_REKEY only.
                 Event::InbandRekeyed { .. } => {}
@@ -124,54 +127,55 @@ impl KeyServer {
 
     fn handle_registration(&mut self, now: Instant, asked: Asked, entropy: &mut dyn Entropy) {
         let (handle, request) = (asked.handle, &*asked.request);
-        let subject = request
-            .certificate
-            .as_ref()
-            .map(|certificate| certificate.subject().to_owned());
-        let identity = MemberIdentity::new(&request.identity, subject.as_deref());
-        let known = request
-            .group
-            .group_id()
-            .and_then(|id| self.state.group(id).map(|group| (id, group)));
-        let decision = match known {
-            None => Err(registration::unknown(&request.group)),
-            Some((group_id, group)) => registration::authorise(group, &identity, request)
-                .and_then(|()| self.hold_to_pace(now, group_id, &identity))
-                .map(|()| group_id),
+        let certificate = request.certificate.as_ref();
+        let identity = MemberIdentity::new(&request.identity, certificate.map(|it| it.subject()));
+        let applicant = Applicant {
+            handle,
+            identity,
+            remote: request.remote,
         };
-        let decision = decision.and_then(|group_id| match self.role {
-            Role::NoQuorum => self
-                .register_without_quorum(now, handle, group_id, &identity, request, entropy)
-                .map(|()| None),
-            Role::Primary | Role::Secondary { .. } => Ok(Some(group_id)),
-        });
-        let group_id = match decision {
-            Ok(Some(group_id)) => group_id,
-            Ok(None) => return,
+        match self.admit(now, &applicant, request, entropy) {
+            Ok(Some((key, group_id))) => {
+                let waiting = Waiting {
+                    applicant,
+                    group_id,
+                    deadline: now + DECISION_TIME,
+                };
+                self.registrations.waiting.insert(key, waiting);
+            }
+            Ok(None) => {}
             Err(RefusalCause::Group | RefusalCause::NoKeys) if now < asked.patient_until => {
                 self.registrations.early.push(asked);
-                return;
             }
             Err(cause) => {
                 let group = self.asked_for(&request.group);
-                self.refuse(
-                    now,
-                    handle,
-                    group,
-                    &identity,
-                    request.remote,
-                    cause,
-                    entropy,
-                );
-                return;
+                self.refuse(now, &applicant, group, cause, entropy);
             }
-        };
+        }
+    }
+
+    /// Proposes a registration that the policy allows: the command and the group. `None` when it was granted without a quorum.
+    fn admit(
+        &mut self,
+        now: Instant,
+        applicant: &Applicant,
+        request: &RegistrationRequest,
+        entropy: &mut dyn Entropy,
+    ) -> Result<Option<(CommandKey, u32)>, RefusalCause> {
+        let (handle, identity) = (applicant.handle, &applicant.identity);
+        let (group_id, group) = self.group_asked_for(&request.group)?;
+        registration::authorise(group, identity, request)?;
+        self.hold_to_pace(now, group_id, identity)?;
+        if self.role == Role::NoQuorum {
+            self.register_without_quorum(now, handle, group_id, identity, request, entropy)?;
+            return Ok(None);
+        }
         let certificate = request.certificate.as_ref();
         let mut other_names = identity.others_of(certificate);
-        let group = self.state.group(group_id);
-        if group.is_some_and(|it| registration::could_speak_gdoi(it, &identity, certificate)) {
+        if registration::could_speak_gdoi(group, identity, certificate) {
             other_names.push(MemberIdentity::able_to_speak_gdoi());
         }
+        let used = request.used_traffic_keys.iter();
         let register = Register {
             group_id,
             identity: identity.clone(),
@@ -182,23 +186,22 @@ impl KeyServer {
             acknowledges: request.acknowledges,
             acknowledgement_key: SecretBytes::from(&request.acknowledgement_key),
             fragmentation: request.fragmentation,
-            used_traffic_keys: request
-                .used_traffic_keys
-                .iter()
-                .map(|spi| DataSpi::from(*spi))
-                .collect(),
+            used_traffic_keys: used.map(|spi| DataSpi::from(*spi)).collect(),
             tree_entropy: SecretBytes::random(JOIN_ENTROPY_OCTETS, entropy),
             key_server: self.own.name.clone(),
         };
         let key = self.propose(now, Action::Register(Box::new(register)), entropy);
-        let waiting = Waiting {
-            handle,
-            group_id,
-            identity,
-            remote: request.remote,
-            deadline: now + DECISION_TIME,
-        };
-        self.registrations.waiting.insert(key, waiting);
+        Ok(Some((key, group_id)))
+    }
+
+    /// The group that a member asks for, with its number.
+    pub(super) fn group_asked_for(
+        &self,
+        group: &Identification,
+    ) -> Result<(u32, &Group), RefusalCause> {
+        let group_id = group.group_id().ok_or(RefusalCause::GroupName)?;
+        let group = self.state.group(group_id).ok_or(RefusalCause::Group)?;
+        Ok((group_id, group))
     }
 
     /// The name of the group that a member asks for, or what it said when there is none.
@@ -225,59 +228,31 @@ impl KeyServer {
         let Some(waiting) = self.registrations.waiting.remove(key) else {
             return self.answer_gdoi(key, outcome, entropy);
         };
-        let group = self.group_name(waiting.group_id);
-        let time = self.group_time(now);
-        let granted = match outcome {
-            Outcome::Registered {
-                registration_id, ..
-            } => self
-                .state
-                .group(waiting.group_id)
-                .and_then(|group| registration::grant(group, *registration_id, time))
-                .ok_or(RefusalCause::Internal),
-            Outcome::Refused(refused) => Err(registration::cause_of(*refused)),
-            Outcome::Done
-            | Outcome::Rekeyed { .. }
-            | Outcome::SenderIdsSetAside { .. }
-            | Outcome::Superseded => Err(RefusalCause::Internal),
+        let (applicant, group_id) = (waiting.applicant, waiting.group_id);
+        let (group, time) = (self.group_name(group_id), self.group_time(now));
+        let granted = registration::admitted(outcome).and_then(|registration_id| {
+            let group = self.state.group(group_id);
+            let grant = group.and_then(|group| registration::grant(group, registration_id, time));
+            grant.ok_or(RefusalCause::Internal)
+        });
+        let grant = match granted {
+            Ok(grant) => grant,
+            Err(cause) => return self.refuse(now, &applicant, group, cause, entropy),
         };
-        match granted {
-            Ok(grant) => {
-                let (registration_id, sender_ids) =
-                    (grant.registration_id, grant.keys.sender_ids.clone());
-                // A stale handle means that the member has given up; its record falls to the next registration.
-                if self
-                    .responder
-                    .accept(now, waiting.handle, grant, entropy)
-                    .is_ok()
-                {
-                    let session = self
-                        .registrations
-                        .sessions
-                        .entry(waiting.handle.ike_sa())
-                        .or_default();
-                    session.push((waiting.group_id, registration_id));
-                    self.audit.push_back(AuditEvent::Registered {
-                        group,
-                        identity: waiting.identity.to_string(),
-                        registration_id,
-                        remote: waiting.remote,
-                        sender_ids,
-                        gdoi: false,
-                    });
-                }
-            }
-            Err(cause) => {
-                self.refuse(
-                    now,
-                    waiting.handle,
-                    group,
-                    &waiting.identity,
-                    waiting.remote,
-                    cause,
-                    entropy,
-                );
-            }
+        let (registration_id, sender_ids) = (grant.registration_id, grant.keys.sender_ids.clone());
+        let handle = applicant.handle;
+        // A stale handle means that the member has given up; its record falls to the next registration.
+        if self.responder.accept(now, handle, grant, entropy).is_ok() {
+            let session = self.registrations.sessions.entry(handle.ike_sa());
+            session.or_default().push((group_id, registration_id));
+            self.audit.push_back(AuditEvent::Registered {
+                group,
+                identity: applicant.identity.to_string(),
+                registration_id,
+                remote: applicant.remote,
+                sender_ids,
+                gdoi: false,
+            });
         }
     }
 
@@ -287,12 +262,8 @@ impl KeyServer {
         for asked in early.collect::<Vec<_>>() {
             self.handle_registration(now, asked, entropy);
         }
-        self.give_up(
-            now,
-            RefusalCause::TimedOut,
-            |waiting| waiting.deadline <= now,
-            entropy,
-        );
+        let late = |waiting: &Waiting| waiting.deadline <= now;
+        self.give_up(now, RefusalCause::TimedOut, late, entropy);
     }
 
     /// No quorum: nobody waiting can be admitted.
@@ -307,49 +278,32 @@ impl KeyServer {
         which: impl Fn(&Waiting) -> bool,
         entropy: &mut dyn Entropy,
     ) {
-        let over: Vec<CommandKey> = self
-            .registrations
-            .waiting
-            .iter()
-            .filter(|(_, waiting)| which(waiting))
-            .map(|(key, _)| *key)
-            .collect();
-        for key in over {
+        let all = &mut self.registrations.waiting;
+        let over: Vec<_> = all.extract_if(.., |_, waiting| which(waiting)).collect();
+        for (key, waiting) in over {
             self.proposals.withdraw(&key);
-            if let Some(waiting) = self.registrations.waiting.remove(&key) {
-                let group = self.group_name(waiting.group_id);
-                self.refuse(
-                    now,
-                    waiting.handle,
-                    group,
-                    &waiting.identity,
-                    waiting.remote,
-                    cause,
-                    entropy,
-                );
-            }
+            let group = self.group_name(waiting.group_id);
+            self.refuse(now, &waiting.applicant, group, cause, entropy);
         }
     }
 
-    #[allow(clippy::too_many_arguments)]
     fn refuse(
         &mut self,
         now: Instant,
-        handle: RegistrationHandle,
+        applicant: &Applicant,
         group: String,
-        identity: &MemberIdentity,
-        remote: SocketAddr,
         cause: RefusalCause,
         entropy: &mut dyn Entropy,
     ) {
+        let refusal = registration::refusal(cause);
         // A stale handle: the member does not wait for an answer any more.
         let _stale = self
             .responder
-            .refuse(now, handle, registration::refusal(cause), entropy);
+            .refuse(now, applicant.handle, refusal, entropy);
         self.audit.push_back(AuditEvent::Refused {
             group,
-            identity: identity.to_string(),
-            remote,
+            identity: applicant.identity.to_string(),
+            remote: applicant.remote,
             cause,
         });
     }
@@ -365,97 +319,15 @@ impl KeyServer {
         let Some(group_id) = group.group_id() else {
             return;
         };
-        let session = self
-            .registrations
-            .sessions
-            .get(&ike_sa)
-            .into_iter()
-            .flatten();
-        let over_this_sa = session
-            .filter(|(id, _)| *id == group_id)
-            .map(|(_, registration)| *registration)
-            .next_back();
-        let registration_id = over_this_sa.or_else(|| {
-            let identity = MemberIdentity::new(identity, None);
-            Some(
-                self.state
-                    .group(group_id)?
-                    .members
-                    .by_identity(&identity)?
-                    .registration_id,
-            )
+        let session = self.registrations.sessions.get(&ike_sa).into_iter();
+        let over_this_sa = session.flatten().rfind(|(id, _)| *id == group_id);
+        let registration_id = over_this_sa.map(|(_, id)| *id).or_else(|| {
+            let members = &self.state.group(group_id)?.members;
+            let member = members.by_identity(&MemberIdentity::new(identity, None))?;
+            Some(member.registration_id)
         });
         if let Some(registration_id) = registration_id {
-            let registration_ids = vec![registration_id];
-            self.propose(
-                now,
-                Action::RemoveMembers {
-                    group_id,
-                    registration_ids,
-                },
-                entropy,
-            );
+            self.propose_removal(now, group_id, vec![registration_id], entropy);
         }
-    }
-
-    /// Takes in a rekey acknowledgement. Answers `false` when the datagram is something else.
-    pub(super) fn handle_acknowledgement(
-        &mut self,
-        now: Instant,
-        local: SocketAddr,
-        remote: SocketAddr,
-        datagram: &[u8],
-    ) -> bool {
-        let Some(message) = without_marker(local, remote, datagram) else {
-            return false;
-        };
-        let Ok(acknowledgement) = acknowledgement::parse(message) else {
-            return false;
-        };
-        let found = self.state.groups().iter().find_map(|(group_id, group)| {
-            let member = group.members.get(acknowledgement.registration_id)?;
-            let sent = group.sent.undelivered().find(|sent| {
-                gikev2::wire::RekeySpi::from(sent.message.spi) == acknowledgement.spi
-                    && sent.message.message_id == acknowledgement.message_id
-            })?;
-            Some((*group_id, member, sent))
-        });
-        let Some((group_id, member, sent)) = found else {
-            return true;
-        };
-        if !sent.addresses(member)
-            || !member.acknowledges
-            || !acknowledgement.verify(&member.acknowledgement_key.to_secret())
-        {
-            return true;
-        }
-        let (number, registration_id) = (sent.number, member.registration_id);
-        self.note_acknowledgement(now, group_id, number, registration_id);
-        true
-    }
-
-    /// A member has proven that it got the rekey `number` of its group.
-    pub(super) fn note_acknowledgement(
-        &mut self,
-        now: Instant,
-        group_id: u32,
-        number: u64,
-        registration_id: u64,
-    ) {
-        let delivery = self.work.get_mut(&group_id).map(|work| &mut work.delivery);
-        if !delivery.is_some_and(|it| it.handle_acknowledgement(now, number, registration_id)) {
-            return;
-        }
-        self.acknowledged_at
-            .insert(registration_id, self.unix.read(now));
-        let sent = self
-            .state
-            .group(group_id)
-            .and_then(|group| group.sent.get(number));
-        self.audit.push_back(AuditEvent::Acknowledged {
-            group: self.group_name(group_id),
-            registration_id,
-            message_id: sent.map_or(0, |sent| sent.message.message_id),
-        });
     }
 }

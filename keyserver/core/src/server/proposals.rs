@@ -6,7 +6,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use crate::log_time::LogTime;
+use gikev2::Entropy;
+
+use super::{KeyServer, Role};
+use crate::log_time::{LogTime, TICK_INTERVAL};
 use crate::state::command::{Action, Command, CommandKey};
 
 /// How long an unknown outcome is waited for before the command is proposed again.
@@ -17,7 +20,7 @@ const FAILED_RETRY_AFTER: Duration = Duration::from_millis(200);
 /// A command to be committed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposal {
-    /// Its name, for [`KeyServer::handle_proposal_failed`](super::KeyServer::handle_proposal_failed).
+    /// Its name, for [`KeyServer::handle_proposal_failed`].
     pub key: CommandKey,
     pub command: Command,
 }
@@ -41,15 +44,13 @@ struct Waiting {
 impl Proposals {
     pub(super) fn add(&mut self, now: Instant, command: Command) {
         let key = command.key;
-        self.waiting.insert(
-            key,
-            Waiting {
-                command,
-                retry: now + RETRY_AFTER,
-                ready: true,
-                given: false,
-            },
-        );
+        let waiting = Waiting {
+            command,
+            retry: now + RETRY_AFTER,
+            ready: true,
+            given: false,
+        };
+        self.waiting.insert(key, waiting);
         self.ready.push_back(key);
     }
 
@@ -123,6 +124,71 @@ impl Proposals {
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.waiting.values().map(|waiting| waiting.retry).min()
+    }
+}
+
+impl KeyServer {
+    /// A proposal was refused or lost, or its fate is unknown: it is proposed again under the same name.
+    pub fn handle_proposal_failed(&mut self, now: Instant, proposal: &CommandKey) {
+        self.proposals.failed(now, proposal);
+    }
+
+    /// The next command to be committed. Polled when time has passed since the last event, too.
+    ///
+    /// A key server that has not heard of its primary yet does not know the time well enough to write it into a
+    /// command: it waits for the primary's first one, which comes at once.
+    pub fn poll_proposal(&mut self) -> Option<Proposal> {
+        match self.role {
+            Role::Secondary { .. } if !self.clock.follows() => None,
+            Role::Secondary { .. } => {
+                let time = self.clock.follower(self.applied_at);
+                self.proposals.poll(Some(time))
+            }
+            Role::Primary | Role::NoQuorum => self.proposals.poll(None),
+        }
+    }
+
+    /// Lets the others know the time when no command of this primary did. Those of others tell nobody that it leads.
+    pub(super) fn tick(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        if now >= self.spoke_at + TICK_INTERVAL && !self.proposals.has_tick() {
+            self.propose(now, Action::Tick, entropy);
+        }
+    }
+
+    /// Proposes an action; its name.
+    pub(super) fn propose(
+        &mut self,
+        now: Instant,
+        action: Action,
+        entropy: &mut dyn Entropy,
+    ) -> CommandKey {
+        let mut key = [0; 16];
+        entropy.fill(&mut key);
+        let key = CommandKey(key);
+        let command = Command {
+            key,
+            time: self.group_time(now),
+            unix_ms: self.unix.read(now),
+            proposer: self.own.name.clone(),
+            action,
+        };
+        self.proposals.add(now, command);
+        key
+    }
+
+    /// Proposes to forget members. No key changes.
+    pub(super) fn propose_removal(
+        &mut self,
+        now: Instant,
+        group_id: u32,
+        registration_ids: Vec<u64>,
+        entropy: &mut dyn Entropy,
+    ) -> CommandKey {
+        let action = Action::RemoveMembers {
+            group_id,
+            registration_ids,
+        };
+        self.propose(now, action, entropy)
     }
 }
 

@@ -8,34 +8,22 @@ use crds::admin::status::{
     RekeyCounts, RekeySaStatus, SigningKeyStatus, TrafficKeyState, TrafficKeyStatus,
 };
 use crds::policy::{GroupPolicy, RekeyTransport};
-use gikev2::crypto::digest::sha256;
 
 use super::{KeyServer, Role};
 use crate::identity::MemberIdentity;
 use crate::log_time::LogTime;
 use crate::rekey::schedule;
-use crate::secret::SecretBytes;
 use crate::state::command::RekeyReason;
 use crate::state::group::Group;
-use crate::state::signing_key::{SigningKey, algorithm_name};
-
-/// A group's signing key with its private half, to be encrypted for export.
-pub struct SigningKeyView<'a> {
-    pub label: &'a str,
-    /// PKCS#8 DER.
-    pub private_key: &'a SecretBytes,
-    /// Fingerprint as in the status.
-    pub fingerprint: String,
-}
+use crate::state::membership::Member;
+use crate::state::signing_key::{SigningKey, algorithm_name, fingerprint};
+use crate::state::traffic_key::{Chain, TrafficKey};
 
 impl KeyServer {
     /// Names of all groups, in order of their numbers.
     pub fn group_names(&self) -> Vec<String> {
-        self.state
-            .groups()
-            .values()
-            .map(|group| group.policy.name.clone())
-            .collect()
+        let groups = self.state.groups().values();
+        groups.map(|group| group.policy.name.clone()).collect()
     }
 
     pub fn policy(&self, name: &str) -> Option<&GroupPolicy> {
@@ -47,19 +35,14 @@ impl KeyServer {
         let (group_id, group) = self.state.group_named(name)?;
         let time = self.clock.read(now);
         let next = schedule::next(group, time);
+        let proposals = group.policy.registration.proposals.iter();
         Some(GroupStatus {
             name: name.to_owned(),
             group_id,
             epoch: group.epoch,
             generation: group.generation,
             policy_revision: group.policy_revision,
-            proposals: group
-                .policy
-                .registration
-                .proposals
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
+            proposals: proposals.map(ToString::to_string).collect(),
             traffic_keys: traffic_keys(group, time),
             rekey_sa: group.rekey_sa.as_ref().map(|sa| RekeySaStatus {
                 spi: sa.spi.to_string(),
@@ -91,7 +74,7 @@ impl KeyServer {
     /// Members of a group, by registration.
     pub fn members(&self, name: &str) -> Option<Vec<MemberRow>> {
         let (_, group) = self.state.group_named(name)?;
-        let row = |member: &crate::state::membership::Member| MemberRow {
+        let row = |member: &Member| MemberRow {
             identity: member.identity.to_string(),
             registration_id: format!("{:016x}", member.registration_id),
             address: member.remote,
@@ -127,20 +110,14 @@ impl KeyServer {
         groups
             .filter_map(|group| {
                 let key = group.signing_key.as_ref()?;
-                Some((group.policy.name.clone(), fingerprint(key)))
+                Some((group.policy.name.clone(), fingerprint(&key.public_key)))
             })
             .collect()
     }
 
     /// Signing key of a group, for export.
-    pub fn signing_key(&self, name: &str) -> Option<SigningKeyView<'_>> {
-        let (_, group) = self.state.group_named(name)?;
-        let key = group.signing_key.as_ref()?;
-        Some(SigningKeyView {
-            label: &key.label,
-            private_key: &key.private_key,
-            fingerprint: fingerprint(key),
-        })
+    pub fn signing_key(&self, name: &str) -> Option<&SigningKey> {
+        self.state.group_named(name)?.1.signing_key.as_ref()
     }
 
     /// Hop limit and interface of datagrams to a multicast address, when a group sends its rekeys there.
@@ -195,18 +172,14 @@ fn gdoi(group: &Group) -> GdoiStatus {
 
 /// Until the first association that is in force has lost its last key.
 fn keys_left_ms(group: &Group, time: LogTime) -> Option<u64> {
-    schedule::chains_in_force(&group.associations)
-        .filter_map(|(.., chain)| {
-            let ends = chain?
-                .keys()
-                .iter()
-                .map(|key| key.gone().millis_since(time));
-            Some(ends.max().unwrap_or(0))
-        })
+    let chains = group.associations.slots().filter_map(|slot| slot.chain);
+    let last = |chain: &Chain| chain.keys().iter().map(TrafficKey::gone).max();
+    chains
+        .map(|chain| last(chain).map_or(0, |gone| gone.millis_since(time)))
         .min()
 }
 
-fn activity(group: &Group, member: &crate::state::membership::Member) -> MemberActivity {
+fn activity(group: &Group, member: &Member) -> MemberActivity {
     // Nobody acknowledges what went by multicast, as does the rekey that tells of unicast.
     let last = group.sent.last().filter(|sent| sent.addresses(member));
     let asked = last.is_none_or(|sent| sent.transport == RekeyTransport::Unicast);
@@ -223,29 +196,26 @@ fn traffic_keys(group: &Group, time: LogTime) -> Vec<TrafficKeyStatus> {
     let mut rows = Vec::new();
     for (association, family, chain) in group.associations.chains() {
         let current = chain.current(time).map(|key| key.number);
-        rows.extend(
-            chain
-                .keys()
-                .iter()
-                .filter(|key| key.gone() > time)
-                .map(|key| TrafficKeyStatus {
-                    security_association: association.policy.name.clone(),
-                    address_family: family,
-                    spi: key.spi.to_string(),
-                    number: key.number,
-                    state: if association.removed || key.retired.is_some() {
-                        TrafficKeyState::Retiring
-                    } else if key.activates > time {
-                        TrafficKeyState::Staged
-                    } else if Some(key.number) == current {
-                        TrafficKeyState::Current
-                    } else {
-                        TrafficKeyState::Retiring
-                    },
-                    activates_in_ms: key.activates.millis_since(time),
-                    lifetime_left_ms: key.gone().millis_since(time),
-                }),
-        );
+        for key in chain.keys().iter().filter(|key| key.gone() > time) {
+            let state = if association.removed || key.retired.is_some() {
+                TrafficKeyState::Retiring
+            } else if key.activates > time {
+                TrafficKeyState::Staged
+            } else if Some(key.number) == current {
+                TrafficKeyState::Current
+            } else {
+                TrafficKeyState::Retiring
+            };
+            rows.push(TrafficKeyStatus {
+                security_association: association.policy.name.clone(),
+                address_family: family,
+                spi: key.spi.to_string(),
+                number: key.number,
+                state,
+                activates_in_ms: key.activates.millis_since(time),
+                lifetime_left_ms: key.gone().millis_since(time),
+            });
+        }
     }
     rows
 }
@@ -266,15 +236,6 @@ fn signing_key(key: &SigningKey) -> SigningKeyStatus {
     SigningKeyStatus {
         label: key.label.clone(),
         algorithm: algorithm_name(key.algorithm).to_owned(),
-        fingerprint: fingerprint(key),
+        fingerprint: fingerprint(&key.public_key),
     }
-}
-
-/// `sha256:` and the hash of the SubjectPublicKeyInfo.
-fn fingerprint(key: &SigningKey) -> String {
-    sha256(&[&key.public_key])
-        .iter()
-        .fold("sha256:".to_owned(), |text, octet| {
-            format!("{text}{octet:02x}")
-        })
 }

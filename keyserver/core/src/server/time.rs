@@ -16,6 +16,7 @@ use gikev2::rekey::time;
 
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
+use crate::log_time::LogTime;
 use crate::state::group::Group;
 
 /// How far clocks may come apart: less does no harm.
@@ -23,6 +24,25 @@ const APART: Duration = Duration::from_secs(1);
 
 /// For so long after a rekey members may still have had another time until then: that they are ahead is no news.
 const TOLD_MS: u64 = 60_000;
+
+/// The wall clock, carried on by the monotonic clock between readings.
+#[derive(Clone, Copy)]
+pub(super) struct UnixClock {
+    read_at: Instant,
+    unix_ms: u64,
+}
+
+impl UnixClock {
+    pub(super) fn new(read_at: Instant, unix_ms: u64) -> Self {
+        Self { read_at, unix_ms }
+    }
+
+    pub(super) fn read(&self, now: Instant) -> u64 {
+        let elapsed = now.saturating_duration_since(self.read_at).as_millis();
+        self.unix_ms
+            .saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX))
+    }
+}
 
 /// Groups whose members may count a later time than this key server, and are to be told; and by how much they may be ahead.
 #[derive(Debug, Default)]
@@ -48,6 +68,19 @@ impl Doubts {
 }
 
 impl KeyServer {
+    /// Replicated time as this key server estimates it.
+    pub fn log_time(&self, now: Instant) -> LogTime {
+        self.clock.read(now)
+    }
+
+    /// Replicated time, as this key server may tell it.
+    pub(super) fn group_time(&self, now: Instant) -> LogTime {
+        match self.role {
+            Role::Primary => self.clock.read(now),
+            Role::Secondary { .. } | Role::NoQuorum => self.clock.follower(now),
+        }
+    }
+
     /// Takes in for how long this machine stood still since the last look, as far as its clocks tell. Call it every few
     /// seconds, and before datagrams are handled.
     ///
@@ -78,12 +111,7 @@ impl KeyServer {
         else {
             return false;
         };
-        // One that has not heard of its primary does not know the time well enough.
-        let knows = match self.role {
-            Role::Primary => true,
-            Role::Secondary { .. } => self.clock.follows(),
-            Role::NoQuorum => false,
-        };
+        let knows = self.has_primary();
         let asker = self.state.groups().iter().find_map(|(group_id, group)| {
             let member = group.members.get(question.registration_id)?;
             Some((*group_id, group, member.acknowledgement_key.to_secret()))

@@ -161,15 +161,11 @@ impl Emergency {
     /// that had a quorum since its start knows the time, and so which keys have ended.
     fn take_sender_ids(&mut self, group_id: u32, epoch: u64, wanted: u32) -> Option<Vec<u32>> {
         let wanted = wanted.min(MAXIMUM_PER_REGISTRATION);
-        let block = self
-            .blocks
-            .get_mut(&group_id)
-            .filter(|block| block.epoch == epoch)?;
-        let end = block
-            .left
-            .start
-            .checked_add(wanted)
-            .filter(|end| *end <= block.left.end)?;
+        let block = self.blocks.get_mut(&group_id)?;
+        let end = block.left.start.checked_add(wanted)?;
+        if block.epoch != epoch || end > block.left.end {
+            return None;
+        }
         let granted = (block.left.start..end).collect();
         block.left.start = end;
         Some(granted)
@@ -179,8 +175,7 @@ impl Emergency {
 impl KeyServer {
     /// Takes note of the role, which may be a new one.
     pub(super) fn watch_quorum(&mut self, now: Instant) {
-        let lost = self.role == Role::NoQuorum;
-        if lost {
+        if self.role == Role::NoQuorum {
             self.emergency.since.get_or_insert(now);
             return;
         }
@@ -210,20 +205,15 @@ impl KeyServer {
         for (ike_sa, _) in std::mem::take(&mut self.emergency.members) {
             self.responder.delete_ike_sa(now, ike_sa, entropy);
         }
-        let lacking: Vec<(u32, u32)> = groups
-            .iter()
-            .filter(|id| {
-                let asked = self.emergency.asked.get(id);
-                !asked.is_some_and(|key| self.proposals.contains(key))
-            })
-            .filter_map(|id| {
-                let group = self.state.group(*id)?;
-                Some((*id, lacks(group, self.emergency.blocks.get(id))?))
-            })
-            .collect();
-        for (group_id, count) in lacking {
-            let key = self.propose(now, Action::SetSenderIdsAside { group_id, count }, entropy);
-            self.emergency.asked.insert(group_id, key);
+        for &group_id in groups {
+            let asked = self.emergency.asked.get(&group_id);
+            if !asked.is_some_and(|key| self.proposals.contains(key))
+                && let Some(group) = self.state.group(group_id)
+                && let Some(count) = lacks(group, self.emergency.blocks.get(&group_id))
+            {
+                let key = self.propose(now, Action::SetSenderIdsAside { group_id, count }, entropy);
+                self.emergency.asked.insert(group_id, key);
+            }
         }
     }
 
@@ -236,24 +226,16 @@ impl KeyServer {
         let Some(epoch) = self.state.group(group_id).map(|group| group.epoch) else {
             return;
         };
-        let block = match outcome {
-            Outcome::SenderIdsSetAside { first, count } => Block {
-                epoch,
-                left: *first..first.saturating_add(*count),
-                last: false,
-            },
+        let before = self.emergency.blocks.remove(&group_id);
+        let before = before.filter(|block| block.epoch == epoch);
+        let (left, last) = match outcome {
+            Outcome::SenderIdsSetAside { first, count } => {
+                (*first..first.saturating_add(*count), false)
+            }
             // What is left of the block before, if it is of this epoch, is all there will be.
-            _ => Block {
-                epoch,
-                left: self
-                    .emergency
-                    .blocks
-                    .remove(&group_id)
-                    .filter(|block| block.epoch == epoch)
-                    .map_or(0..0, |block| block.left),
-                last: true,
-            },
+            _ => (before.map_or(0..0, |block| block.left), true),
         };
+        let block = Block { epoch, left, last };
         self.emergency.blocks.insert(group_id, block);
     }
 
@@ -272,10 +254,8 @@ impl KeyServer {
         let comes_back = self.emergency.comes_back(now, group_id, identity);
         let known = self.emergency.members.get(&ike_sa);
         let group = self.state.group(group_id).ok_or(RefusalCause::Group)?;
-        let gone = self
-            .emergency
-            .since
-            .is_some_and(|since| now.saturating_duration_since(since) >= PATIENCE);
+        let since = self.emergency.since;
+        let gone = since.is_some_and(|since| now.saturating_duration_since(since) >= PATIENCE);
         // Whoever has what there is, and wants more, must ask another key server.
         if !gone
             || !comes_back

@@ -8,7 +8,6 @@ use gikev2::Entropy;
 use super::{AdminAnswer, AdminTicket};
 use crate::audit::AuditEvent;
 use crate::server::KeyServer;
-use crate::state::command::Action;
 use crate::state::membership::Member;
 
 impl KeyServer {
@@ -27,9 +26,7 @@ impl KeyServer {
             .filter_map(|id| group?.members.get(*id))
             .collect();
         if departed.is_empty() {
-            let ticket = self.desk.issue(None);
-            self.desk.answer(ticket, Ok(AdminAnswer::Done));
-            return ticket;
+            return self.desk.answered(AdminAnswer::Done);
         }
         let name = self.group_name(group_id);
         self.audit
@@ -39,14 +36,8 @@ impl KeyServer {
                 remote: member.remote,
                 policy_unusable: false,
             }));
-        let registration_ids = departed
-            .iter()
-            .map(|member| member.registration_id)
-            .collect();
-        let action = Action::RemoveMembers {
-            group_id,
-            registration_ids,
-        };
-        self.propose_for_admin(now, action, entropy)
+        let ids = departed.iter().map(|member| member.registration_id);
+        let key = self.propose_removal(now, group_id, ids.collect(), entropy);
+        self.desk.issue(Some(key))
     }
 }

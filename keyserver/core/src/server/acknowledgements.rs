@@ -1,0 +1,116 @@
+//! Acknowledgements of rekeys, by G-IKEv2 and by GDOI.
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use gikev2::exchange::datagram::without_marker;
+use gikev2::rekey::acknowledgement;
+
+use super::KeyServer;
+use crate::audit::AuditEvent;
+use crate::identity::MemberIdentity;
+use crate::state::group::Group;
+use crate::state::membership::Member;
+use crate::{gdoi_policy, keying_material};
+
+impl KeyServer {
+    /// Takes in a rekey acknowledgement. Answers `false` when the datagram is something else.
+    pub(super) fn handle_acknowledgement(
+        &mut self,
+        now: Instant,
+        local: SocketAddr,
+        remote: SocketAddr,
+        datagram: &[u8],
+    ) -> bool {
+        let message = without_marker(local, remote, datagram);
+        let Some(Ok(acknowledgement)) = message.map(acknowledgement::parse) else {
+            return false;
+        };
+        let found = self.state.groups().iter().find_map(|(group_id, group)| {
+            let member = group.members.get(acknowledgement.registration_id)?;
+            let sent = group.sent.undelivered().find(|sent| {
+                gikev2::wire::RekeySpi::from(sent.message.spi) == acknowledgement.spi
+                    && sent.message.message_id == acknowledgement.message_id
+            })?;
+            Some((*group_id, member, sent))
+        });
+        if let Some((group_id, member, sent)) = found
+            && sent.addresses(member)
+            && member.acknowledges
+            && acknowledgement.verify(&member.acknowledgement_key.to_secret())
+        {
+            self.note_acknowledgement(now, group_id, sent.number, member.registration_id);
+        }
+        true
+    }
+
+    /// Takes in an acknowledgement (RFC 8263). Whoever has the KEK can make one in the name of any member.
+    pub(super) fn handle_push_acknowledgement(
+        &mut self,
+        now: Instant,
+        remote: SocketAddr,
+        message: &[u8],
+    ) {
+        let Ok(acknowledgement) = gdoi::push::acknowledgement::parse(message) else {
+            return;
+        };
+        let identity = MemberIdentity::new(&acknowledgement.identity, None);
+        let found = self.state.groups().iter().find_map(|(group_id, group)| {
+            let sent = group.sent.undelivered().find(|sent| {
+                gdoi_policy::kek_spi(sent.message.spi) == acknowledgement.spi
+                    && sent.message.message_id.checked_add(1) == Some(acknowledgement.sequence)
+            })?;
+            // The rekey may have replaced its own KEK.
+            let mut keks = keying_material::keks(&group.rekey_sa.as_ref()?.keying_material);
+            let authentic = keks.any(|octets| {
+                let kek = gikev2::Secret::from_slice(octets);
+                gdoi::push::Kek::new(acknowledgement.spi, &kek)
+                    .is_some_and(|kek| acknowledgement.verify(&kek))
+            });
+            let member = authentic.then(|| acknowledging(group, &identity, remote))??;
+            sent.addresses(member)
+                .then_some((*group_id, sent.number, member.registration_id))
+        });
+        if let Some((group_id, number, registration_id)) = found {
+            self.note_acknowledgement(now, group_id, number, registration_id);
+        }
+    }
+
+    /// A member has proven that it got the rekey `number` of its group.
+    fn note_acknowledgement(
+        &mut self,
+        now: Instant,
+        group_id: u32,
+        number: u64,
+        registration_id: u64,
+    ) {
+        let delivery = self.work.get_mut(&group_id).map(|work| &mut work.delivery);
+        if !delivery.is_some_and(|it| it.handle_acknowledgement(now, number, registration_id)) {
+            return;
+        }
+        self.acknowledged_at
+            .insert(registration_id, self.unix.read(now));
+        let sent = self.sent(group_id, number);
+        self.audit.push_back(AuditEvent::Acknowledged {
+            group: self.group_name(group_id),
+            registration_id,
+            message_id: sent.map_or(0, |sent| sent.message.message_id),
+        });
+    }
+}
+
+/// The member that an acknowledgement from `remote` is of. It names its own address, which is not its identity when it has a
+/// certificate or is behind a NAT.
+fn acknowledging<'a>(
+    group: &'a Group,
+    named: &MemberIdentity,
+    remote: SocketAddr,
+) -> Option<&'a Member> {
+    let named = group.members.by_identity(named);
+    let named = named.filter(|member| member.speaks_gdoi());
+    let is_there = |member: &&Member| member.speaks_gdoi() && member.remote == remote;
+    named
+        .filter(is_there)
+        .or_else(|| group.members.iter().filter(is_there).last())
+        .or(named)
+}
