@@ -1,8 +1,6 @@
 //! What members that speak GDOI are told of a group: the same keys as the others, in the words of RFC 6407.
 
-use crds::policy::{
-    self, EspEncryption, GdoiPolicy, GdoiSignatureEncoding, GdoiSignatureHash, RekeyTransport,
-};
+use crds::policy::{self, EspEncryption, GdoiPolicy, GdoiSignatureEncoding, GdoiSignatureHash};
 use gdoi::crypto::{AesKeyLength, Encoding, HashAlgorithm, SignatureForm, SigningKey};
 use gdoi::push::Kek;
 use gdoi::wire::{
@@ -16,8 +14,8 @@ use crate::group_policy::{self, KeyOfGroup, PORT, seconds_up, short_seconds};
 use crate::keying_material;
 use crate::log_time::LogTime;
 use crate::policy_terms;
-use crate::secret::SecretBytes;
 use crate::state::group::Group;
+use crate::state::rekey_sa::RekeySa;
 use crate::state::signing_key;
 use crate::state::spi::RekeySaSpi;
 
@@ -68,43 +66,39 @@ pub fn kek_spi(spi: RekeySaSpi) -> RekeySpi {
 }
 
 /// The KEK that goes with a Rekey SA, if it has one.
-pub fn kek(spi: RekeySaSpi, material: &SecretBytes) -> Option<Kek> {
-    let octets = keying_material::keks(material).next()?;
-    Kek::new(kek_spi(spi), &Secret::from_slice(octets))
+pub fn kek(sa: &RekeySa) -> Option<Kek> {
+    let octets = keying_material::keks(&sa.keying_material).next()?;
+    Kek::new(kek_spi(sa.spi), &Secret::from_slice(octets))
 }
 
 impl Told {
-    /// Adds a KEK, as the policy `group` has it: SPI, keying material and end of its Rekey SA, and the key that signs its messages.
+    /// Adds a KEK, as the policy `group` has it: that of the Rekey SA `sa`, and the key that signs its messages.
     pub fn add_kek(
         &mut self,
         group: &policy::GroupPolicy,
-        (spi, material, ends): (RekeySaSpi, &SecretBytes, LogTime),
+        sa: &RekeySa,
         signing_key: &signing_key::SigningKey,
         time: LogTime,
     ) -> Option<()> {
         let gdoi = group.registration.gdoi.as_ref()?;
         let signer = signer(signing_key, gdoi)?;
-        let (address, port) = match &group.rekey.transport {
-            RekeyTransport::Multicast { address, port, .. } => (*address, *port),
-            // Each member has another one.
-            RekeyTransport::Unicast => (policy_terms::unspecified(4), PORT),
-        };
+        let (address, port) = group_policy::rekey_destination(group);
         let family = if address.is_ipv4() { 4 } else { 6 };
         self.policy.kek = Some(KekPolicy {
             // After a fail-over it is another one.
             source: Endpoint::single(policy_terms::unspecified(family), PORT),
             destination: Endpoint::single(address, port),
-            spi: kek_spi(spi),
+            spi: kek_spi(sa.spi),
             key_length: AesKeyLength::Aes256,
-            lifetime_seconds: seconds_up(ends.millis_since(time)),
+            lifetime_seconds: seconds_up(sa.ends.millis_since(time)),
             signature_hash: signer.form().hash,
             signature_key_bits: u16::try_from(signer.signature_length() * 8).ok(),
             acknowledged: gdoi.acknowledgements,
             ignored: Vec::new(),
         });
         self.keys.kek = Some(KekKeys {
-            spi: kek_spi(spi),
-            iv_and_key: Secret::from_slice(keying_material::keks(material).next()?),
+            spi: kek_spi(sa.spi),
+            iv_and_key: Secret::from_slice(keying_material::keks(&sa.keying_material).next()?),
             signature_key: Some(signing_key.public_key.clone()),
         });
         Some(())
@@ -161,8 +155,7 @@ pub fn registration(group: &Group, time: LogTime) -> Option<Told> {
     let (sa, signing_key) = (group.rekey_sa.as_ref()?, group.signing_key.as_ref()?);
     let policy = &group.policy;
     let mut told = Told::default();
-    let kek = (sa.spi, &sa.keying_material, sa.ends);
-    told.add_kek(policy, kek, signing_key, time)?;
+    told.add_kek(policy, sa, signing_key, time)?;
     for entry in group_policy::current_and_staged(&group.associations, time) {
         told.add_tek(&entry, policy.direction, time);
     }

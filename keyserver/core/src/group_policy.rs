@@ -1,5 +1,7 @@
 //! What a message says about a group: GSA policies for its keys at one moment (RFC 9838 §4.4).
 
+use std::net::IpAddr;
+
 use crds::policy::{self, AntiReplay, GroupPolicy, RekeyTransport};
 use gikev2::wire::{AddressRange, PortRange};
 use gikev2::wire::{
@@ -10,7 +12,7 @@ use gikev2::wire::{
 use crate::log_time::LogTime;
 use crate::policy_terms;
 use crate::state::rekey_sa::RekeySa;
-use crate::state::traffic_key::{Association, Associations, Chain, TrafficKey};
+use crate::state::traffic_key::{Association, Associations, TrafficKey};
 
 /// The key wrap algorithm of every Rekey SA, as of every IKE SA: no cipher here has a longer key (RFC 9838 §3.1).
 const KEY_WRAP: KeyWrapId = KeyWrapId::KW_5649_256;
@@ -32,29 +34,20 @@ pub struct KeyOfGroup<'a> {
 
 /// The keys a member must hold at `time`: of each chain in force the current one and all staged ones.
 pub fn current_and_staged(associations: &Associations, time: LogTime) -> Vec<KeyOfGroup<'_>> {
-    let keys_of = |chain: &Chain| -> Vec<usize> {
+    let mut keys = Vec::new();
+    for (association, family, chain) in associations.chains().filter(|(it, ..)| !it.removed) {
         let current = chain.current(time).map(|key| key.number);
-        chain
-            .keys()
-            .iter()
-            .enumerate()
-            .filter(|(_, key)| {
-                Some(key.number) == current || (key.activates > time && key.retired.is_none())
-            })
-            .map(|(index, _)| index)
-            .collect()
-    };
-    associations
-        .chains()
-        .filter(|(association, _, _)| !association.removed)
-        .flat_map(|(association, family, chain)| {
-            keys_of(chain).into_iter().map(move |index| KeyOfGroup {
-                association,
-                family,
-                key: &chain.keys()[index],
-            })
-        })
-        .collect()
+        for key in chain.keys() {
+            if Some(key.number) == current || (key.activates > time && key.retired.is_none()) {
+                keys.push(KeyOfGroup {
+                    association,
+                    family,
+                    key,
+                });
+            }
+        }
+    }
+    keys
 }
 
 /// The GSA policy of a traffic key at `time`.
@@ -86,6 +79,14 @@ pub(crate) fn rekey_transforms() -> [Transform; 2] {
     ]
 }
 
+/// Where rekeys go. A policy names one destination; with unicast it is each member's own address, so none is named.
+pub(crate) fn rekey_destination(group: &GroupPolicy) -> (IpAddr, u16) {
+    match &group.rekey.transport {
+        RekeyTransport::Multicast { address, port, .. } => (*address, *port),
+        RekeyTransport::Unicast => (policy_terms::unspecified(4), PORT),
+    }
+}
+
 /// The GSA policy of a Rekey SA at `time`. `signature` is the DER AlgorithmIdentifier of the signatures: given at
 /// registration, absent in rekeys (RFC 9838 §4.4.2.1.1).
 pub fn rekey_policy(
@@ -96,11 +97,7 @@ pub fn rekey_policy(
 ) -> SaPolicy {
     let mut transforms = rekey_transforms().to_vec();
     transforms.extend(signature.map(Transform::digital_signature));
-    let (address, port) = match &group.rekey.transport {
-        RekeyTransport::Multicast { address, port, .. } => (*address, *port),
-        // A selector names one destination; with unicast it is each member's own address, so none is named.
-        RekeyTransport::Unicast => (policy_terms::unspecified(4), PORT),
-    };
+    let (address, port) = rekey_destination(group);
     let source = if address.is_ipv4() {
         AddressRange::ANY_V4
     } else {
@@ -147,6 +144,7 @@ pub struct GroupWide<'a> {
 /// The group-wide policy of a message.
 pub fn group_wide(content: &GroupWide<'_>) -> GroupWidePolicy {
     let policy = content.policy;
+    let span_ms = policy_terms::span_ms(&policy.rekey, content.transport);
     GroupWidePolicy {
         activation_delay_seconds: Some(short_seconds(policy.activation_delay_ms)),
         deactivation_delay_seconds: Some(short_seconds(policy.deactivation_delay_ms)),
@@ -161,10 +159,7 @@ pub fn group_wide(content: &GroupWide<'_>) -> GroupWidePolicy {
         }),
         policy_revision: Some(content.revision),
         next_auth_key: content.next_signing_key.map(<[u8]>::to_vec),
-        rekey_span_seconds: Some(short_seconds(policy_terms::span_ms(
-            &policy.rekey,
-            content.transport,
-        ))),
+        rekey_span_seconds: Some(short_seconds(span_ms)),
         unknown: Vec::new(),
     }
 }

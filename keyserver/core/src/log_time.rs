@@ -20,7 +20,6 @@ impl LogTime {
     /// After everything.
     pub const NEVER: Self = Self(u64::MAX);
 
-    /// From milliseconds.
     pub const fn from_millis(milliseconds: u64) -> Self {
         Self(milliseconds)
     }

@@ -38,7 +38,6 @@ pub enum Refused {
     /// No group of that number or name.
     #[error("there is no such group")]
     GroupNotFound,
-    /// Another group has this number.
     #[error("another group already has this group ID")]
     GroupIdTaken,
     /// The number of a group never changes.
@@ -56,7 +55,6 @@ pub enum Refused {
     /// The key tree has no free leaf.
     #[error("the group is full")]
     GroupFull,
-    /// The identity was evicted.
     #[error("the identity was evicted from the group")]
     Evicted,
     /// An SPI of the command is in use or was used.

@@ -37,17 +37,22 @@ pub fn data_transforms(encryption: EspEncryption) -> [Transform; 2] {
     ]
 }
 
+/// The Permit rules of one family.
+pub(crate) fn permits(
+    policy: &SecurityAssociationPolicy,
+    family: u8,
+) -> impl Iterator<Item = &Rule> {
+    let rules = policy.rules.iter();
+    rules.filter(move |rule| rule.action == Action::Permit && family_of(&rule.source) == family)
+}
+
 /// Source and destination selector of a security association's data SA of one family: those of its permit rule when
 /// there is exactly one, else ranges that cover all. The exact rules are in the access list.
 pub fn selectors(
     policy: &SecurityAssociationPolicy,
     family: u8,
 ) -> (TrafficSelector, TrafficSelector) {
-    let permits: Vec<&Rule> = policy
-        .rules
-        .iter()
-        .filter(|rule| rule.action == Action::Permit && family_of(&rule.source) == family)
-        .collect();
+    let permits: Vec<&Rule> = permits(policy, family).collect();
     if let [rule] = permits.as_slice() {
         let protocol = rule.protocol.unwrap_or(0);
         return (
@@ -68,8 +73,7 @@ pub fn selectors(
 /// the others drop what no rule names.
 pub fn has_exact_selectors(policy: &SecurityAssociationPolicy) -> bool {
     [4, 6].into_iter().all(|family| {
-        let mut permits = (policy.rules.iter())
-            .filter(|rule| rule.action == Action::Permit && family_of(&rule.source) == family);
+        let mut permits = permits(policy, family);
         let one_range =
             |rule: &Rule| rule.source_ports.len() <= 1 && rule.destination_ports.len() <= 1;
         permits.next().is_none_or(one_range) && permits.next().is_none()
@@ -127,19 +131,12 @@ fn port_ranges(ports: &[(u16, u16)]) -> Vec<PortRange> {
 }
 
 fn selector(protocol: u8, network: &IpNet, ports: &[(u16, u16)]) -> TrafficSelector {
-    let start = ports
-        .iter()
-        .map(|(start, _)| *start)
-        .min()
-        .unwrap_or(PortRange::ANY.start);
-    let end = ports
-        .iter()
-        .map(|(_, end)| *end)
-        .max()
-        .unwrap_or(PortRange::ANY.end);
+    let start = ports.iter().map(|(start, _)| *start).min();
+    let end = ports.iter().map(|(_, end)| *end).max();
+    let covering = start.zip(end).map(|(start, end)| PortRange { start, end });
     TrafficSelector {
         protocol,
-        ports: PortRange { start, end },
+        ports: covering.unwrap_or(PortRange::ANY),
         addresses: range(network),
     }
 }

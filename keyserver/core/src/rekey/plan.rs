@@ -13,7 +13,6 @@ use crds::policy::GroupPolicy;
 use gikev2::Entropy;
 use gikev2::rekey::key_tree::{KeyTree, TreeChange};
 
-use self::timeline::Timeline;
 use crate::error::PlanError;
 use crate::identity::MemberIdentity;
 use crate::keying_material;
@@ -26,8 +25,8 @@ use crate::state::command::{
 use crate::state::group::Group;
 use crate::state::key_tree::TreeUpdate;
 use crate::state::membership::Member;
-use crate::state::spi::RekeySaSpi;
-use crate::state::traffic_key::{Associations, Chain};
+use crate::state::spi::{DataSpi, RekeySaSpi};
+use crate::state::traffic_key::TrafficKey;
 
 /// Shortest activation delay, used for the traffic keys after an eviction: the evicted member reads until then.
 const EVICTION_ACTIVATION_DELAY_MS: u64 = 1_000;
@@ -70,7 +69,6 @@ pub enum Change {
 pub struct Planner<'a> {
     /// The state to plan against.
     pub state: &'a State,
-    /// Number of the group.
     pub group_id: u32,
     pub time: LogTime,
     /// Most octets of a datagram.
@@ -91,117 +89,37 @@ impl Planner<'_> {
         let Some(group) = self.state.group(self.group_id) else {
             return Ok(None);
         };
-        let mut rekey = match self.draft(group, change, entropy)? {
-            Some(rekey) => rekey,
-            None => return Ok(None),
+        let mut draft = Draft {
+            group,
+            policy: match change {
+                Change::Policy(new) => new,
+                _ => &group.policy,
+            },
+            time: self.time,
+            spis: Box::new(self.state.spis().upcoming().map(|(spi, _)| spi)),
+            entropy,
+            rekey: self.empty(group, reason_of(change)),
         };
+        if !draft.make(change)? {
+            return Ok(None);
+        }
+        let Draft {
+            mut rekey, entropy, ..
+        } = draft;
         let associations = group.associations_after(&rekey);
         if let Some(carrier) = &group.rekey_sa {
-            let mut message = if group.policy.registration.is_gdoi_only() {
-                RekeyDatagrams {
-                    spi: carrier.spi,
-                    message_id: carrier.next_message_id,
-                    datagrams: Vec::new(),
-                }
-            } else {
-                message::build(self, group, &associations, &rekey)?
-            };
+            let mut datagrams = Vec::new();
+            if !group.policy.registration.is_gdoi_only() {
+                datagrams = message::build(self, group, &associations, &rekey)?;
+            }
             let shuts_out = *change == Change::KeyEncryptionKeyWithoutGdoi;
             let push = gdoi::build(self, group, &associations, &rekey, shuts_out, entropy)?;
-            message.datagrams.extend(push);
-            rekey.message = Some(message);
-        }
-        Ok(Some(rekey))
-    }
-
-    fn draft(
-        &self,
-        group: &Group,
-        change: &Change,
-        entropy: &mut dyn Entropy,
-    ) -> Result<Option<Rekey>, PlanError> {
-        let mut rekey = self.empty(group, reason_of(change));
-        let policy = &group.policy;
-        match change {
-            Change::Due(Need::SigningKey) => return Ok(None),
-            Change::Due(Need::Establish) => {
-                rekey.rekey_sa = Some(self.new_rekey_sa(group, policy, entropy));
-                let associations = self.begin_associations(group, policy, &mut rekey)?;
-                self.timeline(&mut rekey, policy, entropy)
-                    .every_chain(&associations, self.time)?;
-            }
-            Change::Due(Need::TrafficKeys) => {
-                self.timeline(&mut rekey, policy, entropy)
-                    .due_chains(&group.associations)?;
-                self.retire_superseded(group, &mut rekey);
-                if rekey.traffic_keys.is_empty() {
-                    return Ok(None);
-                }
-            }
-            Change::Due(Need::TrafficKeyVolume) => {
-                let used_up = |chain: Option<&Chain>| schedule::is_used_up(group, chain, self.time);
-                self.timeline(&mut rekey, policy, entropy)
-                    .bring_forward(&group.associations, used_up)?;
-                self.retire_superseded(group, &mut rekey);
-                if rekey.traffic_keys.is_empty() && rekey.rescheduled.is_empty() {
-                    return Ok(None);
-                }
-            }
-            Change::Due(Need::KeyEncryptionKey)
-            | Change::KeyEncryptionKey
-            | Change::KeyEncryptionKeyWithoutGdoi => {
-                self.replace_rekey_sa(group, &[], &mut rekey, entropy)?;
-            }
-            // Every message tells of it.
-            Change::Due(Need::AnnounceSigningKey) => {}
-            Change::Time { ahead } => {
-                let theirs = u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX);
-                let theirs = self.time.plus_millis(theirs);
-                let left = |chain: Option<&Chain>| {
-                    let mut staged = chain.into_iter().flat_map(|it| it.staged(self.time));
-                    staged.any(|key| key.activates <= theirs)
-                };
-                self.timeline(&mut rekey, policy, entropy)
-                    .bring_forward(&group.associations, left)?;
-            }
-            Change::Due(Need::AdoptSigningKey) => {
-                rekey.adopts_signing_key = true;
-                // GDOI names the key that signs together with the KEK.
-                let names_it = policy.registration.gdoi.is_some();
-                rekey.rekey_sa = names_it.then(|| self.new_rekey_sa(group, policy, entropy));
-            }
-            Change::Due(Need::Epoch) => self.begin_epoch(group, policy, &mut rekey, entropy)?,
-            Change::Due(Need::EvictionTrafficKeys) => {
-                let at = u64::from(policy.activation_delay_ms).min(EVICTION_ACTIVATION_DELAY_MS);
-                self.replace_traffic_keys(group, at, &mut rekey, entropy)?;
-            }
-            Change::Trigger { replace: true } => {
-                self.replace_traffic_keys(
-                    group,
-                    u64::from(policy.activation_delay_ms),
-                    &mut rekey,
-                    entropy,
-                )?;
-            }
-            Change::Trigger { replace: false } => {
-                self.timeline(&mut rekey, policy, entropy)
-                    .bring_forward(&group.associations, |_| true)?;
-                self.retire_superseded(group, &mut rekey);
-            }
-            Change::Evict { identity } => {
-                let Some(member) = group.members.by_identity(identity) else {
-                    return Ok(None);
-                };
-                let others = group.members.also_called(identity);
-                let excluded: Vec<&Member> = std::iter::once(member).chain(others).collect();
-                self.replace_rekey_sa(group, &excluded, &mut rekey, entropy)?;
-            }
-            Change::Policy(new) => {
-                if **new == group.policy {
-                    return Ok(None);
-                }
-                self.change_policy(group, new, &mut rekey, entropy)?;
-            }
+            datagrams.extend(push);
+            rekey.message = Some(RekeyDatagrams {
+                spi: carrier.spi,
+                message_id: carrier.next_message_id,
+                datagrams,
+            });
         }
         Ok(Some(rekey))
     }
@@ -225,28 +143,90 @@ impl Planner<'_> {
             message: None,
         }
     }
+}
 
-    fn timeline<'t>(
-        &'t self,
-        rekey: &'t mut Rekey,
-        policy: &'t GroupPolicy,
-        entropy: &'t mut dyn Entropy,
-    ) -> Timeline<'t> {
-        Timeline::new(self, rekey, policy, entropy)
+/// A rekey that is being put together, before its message.
+struct Draft<'a> {
+    group: &'a Group,
+    /// The policy that is in force with the rekey.
+    policy: &'a GroupPolicy,
+    time: LogTime,
+    spis: Box<dyn Iterator<Item = DataSpi> + 'a>,
+    entropy: &'a mut dyn Entropy,
+    rekey: Rekey,
+}
+
+impl Draft<'_> {
+    /// Puts `change` into the rekey. Answers `false` when there is nothing to do.
+    fn make(&mut self, change: &Change) -> Result<bool, PlanError> {
+        let (group, time) = (self.group, self.time);
+        let delay_ms = u64::from(self.policy.activation_delay_ms);
+        match change {
+            Change::Due(Need::SigningKey) => return Ok(false),
+            Change::Due(Need::Establish) => {
+                self.rekey.rekey_sa = Some(self.new_rekey_sa());
+                self.begin_associations()?;
+                self.begin_chains(0, |_| true)?;
+            }
+            Change::Due(Need::TrafficKeys) => {
+                self.due_chains()?;
+                self.retire_superseded();
+                return Ok(!self.rekey.traffic_keys.is_empty());
+            }
+            Change::Due(Need::TrafficKeyVolume) => {
+                self.bring_forward(|chain| schedule::is_used_up(group, chain, time))?;
+                self.retire_superseded();
+                let rekey = &self.rekey;
+                return Ok(!rekey.traffic_keys.is_empty() || !rekey.rescheduled.is_empty());
+            }
+            Change::Due(Need::KeyEncryptionKey)
+            | Change::KeyEncryptionKey
+            | Change::KeyEncryptionKeyWithoutGdoi => self.replace_rekey_sa(&[])?,
+            // Every message tells of it.
+            Change::Due(Need::AnnounceSigningKey) => {}
+            Change::Time { ahead } => {
+                let theirs = time.plus_millis(u64::try_from(ahead.as_millis()).unwrap_or(u64::MAX));
+                self.bring_forward(|chain| {
+                    let mut staged = chain.into_iter().flat_map(|it| it.staged(time));
+                    staged.any(|key| key.activates <= theirs)
+                })?;
+            }
+            Change::Due(Need::AdoptSigningKey) => {
+                self.rekey.adopts_signing_key = true;
+                // GDOI names the key that signs together with the KEK.
+                let names_it = self.policy.registration.gdoi.is_some();
+                self.rekey.rekey_sa = names_it.then(|| self.new_rekey_sa());
+            }
+            Change::Due(Need::Epoch) => self.begin_epoch()?,
+            Change::Due(Need::EvictionTrafficKeys) => {
+                self.replace_traffic_keys(delay_ms.min(EVICTION_ACTIVATION_DELAY_MS))?
+            }
+            Change::Trigger { replace: true } => self.replace_traffic_keys(delay_ms)?,
+            Change::Trigger { replace: false } => {
+                self.bring_forward(|_| true)?;
+                self.retire_superseded();
+            }
+            Change::Evict { identity } => {
+                let Some(member) = group.members.by_identity(identity) else {
+                    return Ok(false);
+                };
+                let others = group.members.also_called(identity);
+                let excluded: Vec<&Member> = std::iter::once(member).chain(others).collect();
+                self.replace_rekey_sa(&excluded)?;
+            }
+            Change::Policy(new) if **new == group.policy => return Ok(false),
+            Change::Policy(_) => self.change_policy()?,
+        }
+        Ok(true)
     }
 
-    fn new_rekey_sa(
-        &self,
-        group: &Group,
-        policy: &GroupPolicy,
-        entropy: &mut dyn Entropy,
-    ) -> NewRekeySa {
+    fn new_rekey_sa(&mut self) -> NewRekeySa {
+        let life_ms = u64::from(self.policy.rekey.kek_lifetime_seconds).saturating_mul(1_000);
+        let before = self.group.rekey_sa.as_ref();
         NewRekeySa {
-            spi: RekeySaSpi::random(entropy),
-            keying_material: keying_material::draw(policy, group.rekey_sa.as_ref(), entropy),
-            ends: self
-                .time
-                .plus_millis(u64::from(policy.rekey.kek_lifetime_seconds).saturating_mul(1_000)),
+            spi: RekeySaSpi::random(self.entropy),
+            keying_material: keying_material::draw(self.policy, before, self.entropy),
+            ends: self.time.plus_millis(life_ms),
             excluded: Vec::new(),
             tree: None,
         }
@@ -254,170 +234,105 @@ impl Planner<'_> {
 
     /// A new Rekey SA that the `excluded` members cannot follow, nor those that left before: as many as one message has room
     /// for.
-    fn replace_rekey_sa(
-        &self,
-        group: &Group,
-        excluded: &[&Member],
-        rekey: &mut Rekey,
-        entropy: &mut dyn Entropy,
-    ) -> Result<(), PlanError> {
-        let mut sa = self.new_rekey_sa(group, &group.policy, entropy);
-        let tree = group.tree.tree();
-        if !excluded.is_empty() {
-            sa.excluded
-                .extend(excluded.iter().copied().map(Excluded::from));
+    fn replace_rekey_sa(&mut self, excluded: &[&Member]) -> Result<(), PlanError> {
+        let mut sa = self.new_rekey_sa();
+        let (group, tree) = (self.group, self.group.tree.tree());
+        sa.excluded = excluded.iter().copied().map(Excluded::from).collect();
+        let present = excluded.iter().filter(|it| it.epoch == group.epoch);
+        let own: Vec<u32> = present.map(|member| member.leaf).collect();
+        let change = exclusion(tree, &own, group.members.departed(), self.entropy)?;
+        sa.tree = change.as_ref().map(TreeUpdate::from);
+        if !excluded.is_empty() || change.is_some() {
             // Registering again changes the tree: then the new registration is excluded instead.
-            rekey.expected.next_key_id = Some(tree.next_key_id());
+            self.rekey.expected.next_key_id = Some(tree.next_key_id());
         }
-        let own: Vec<u32> = excluded
-            .iter()
-            .filter(|member| member.epoch == group.epoch)
-            .map(|member| member.leaf)
-            .collect();
-        if let Some(change) = exclusion(tree, &own, group.members.departed(), entropy)? {
-            sa.tree = Some(TreeUpdate::from(&change));
-            rekey.expected.next_key_id = Some(tree.next_key_id());
-        }
-        rekey.rekey_sa = Some(sa);
+        self.rekey.rekey_sa = Some(sa);
         Ok(())
     }
 
     /// New current and staged keys everywhere; all others are deleted.
-    fn replace_traffic_keys(
-        &self,
-        group: &Group,
-        activation_delay_ms: u64,
-        rekey: &mut Rekey,
-        entropy: &mut dyn Entropy,
-    ) -> Result<(), PlanError> {
-        let deletion = self.deletion(&group.policy);
-        rekey.retired.extend(
-            group
-                .associations
-                .keys()
-                .filter(|key| key.retired.is_none())
-                .map(|key| (key.spi, deletion)),
-        );
-        let first = self.time.plus_millis(activation_delay_ms);
-        self.timeline(rekey, &group.policy, entropy)
-            .every_chain(&group.associations, first)
+    fn replace_traffic_keys(&mut self, activation_delay_ms: u64) -> Result<(), PlanError> {
+        self.retire(self.group.associations.keys());
+        self.begin_chains(activation_delay_ms, |_| true)
     }
 
-    fn begin_epoch(
-        &self,
-        group: &Group,
-        policy: &GroupPolicy,
-        rekey: &mut Rekey,
-        entropy: &mut dyn Entropy,
-    ) -> Result<(), PlanError> {
-        rekey.adopts_signing_key = group.next_signing_key.is_some();
-        rekey.rekey_sa = Some(self.new_rekey_sa(group, policy, entropy));
-        let associations = self.begin_associations(group, policy, rekey)?;
+    fn begin_epoch(&mut self) -> Result<(), PlanError> {
+        self.rekey.adopts_signing_key = self.group.next_signing_key.is_some();
+        self.rekey.rekey_sa = Some(self.new_rekey_sa());
+        self.begin_associations()?;
         // Without members there is nobody who could go on with old keys.
-        let delay_ms = match group.members.of_epoch(group.epoch) {
+        let delay_ms = match self.group.members.of_epoch(self.group.epoch) {
             0 => 0,
-            _ => EPOCH_ACTIVATION_DELAY_MS.max(u64::from(policy.activation_delay_ms)),
+            _ => EPOCH_ACTIVATION_DELAY_MS.max(u64::from(self.policy.activation_delay_ms)),
         };
-        self.timeline(rekey, policy, entropy)
-            .every_chain(&associations, self.time.plus_millis(delay_ms))
+        self.begin_chains(delay_ms, |_| true)
     }
 
-    fn change_policy(
-        &self,
-        group: &Group,
-        new: &GroupPolicy,
-        rekey: &mut Rekey,
-        entropy: &mut dyn Entropy,
-    ) -> Result<(), PlanError> {
-        rekey.policy = Some(Box::new(new.clone()));
-        let old = &group.policy;
+    fn change_policy(&mut self) -> Result<(), PlanError> {
+        let (old, new) = (&self.group.policy, self.policy);
+        self.rekey.policy = Some(Box::new(new.clone()));
         // The IVs of old and new members would overlap under one key; only a registration gives Sender-IDs; and members that
         // speak G-IKEv2 have to leave a group that is for routers from now on.
         if new.sender_id_bits != old.sender_id_bits
             || new.needs_sender_ids() != old.needs_sender_ids()
             || new.registration.is_gdoi_only() != old.registration.is_gdoi_only()
         {
-            rekey.reason = RekeyReason::Epoch;
-            return self.begin_epoch(group, new, rekey, entropy);
+            self.rekey.reason = RekeyReason::Epoch;
+            return self.begin_epoch();
         }
-        let associations = self.begin_associations(group, new, rekey)?;
-        let begun: Vec<u16> = rekey
-            .new_associations
-            .iter()
-            .map(|new| new.number)
-            .collect();
-        let first = self.time.plus_millis(u64::from(new.activation_delay_ms));
-        self.timeline(rekey, new, entropy)
-            .chains_of(&associations, first, |number| begun.contains(&number))?;
-        let deletion = self.deletion(new);
-        for association in associations
-            .iter()
-            .filter(|association| association.removed)
-        {
-            let keys = association.chains.values().flat_map(|chain| chain.keys());
-            rekey.retired.extend(
-                keys.filter(|key| key.retired.is_none())
-                    .map(|key| (key.spi, deletion)),
-            );
-        }
-        if new.rekey.transport != group.policy.rekey.transport
-            || new.registration.gdoi != group.policy.registration.gdoi
+        self.begin_associations()?;
+        let begun = self.rekey.new_associations.iter();
+        let begun: Vec<u16> = begun.map(|new| new.number).collect();
+        self.begin_chains(new.activation_delay_ms.into(), |it| begun.contains(&it))?;
+        let associations = self.group.associations_after(&self.rekey);
+        let removed = associations.chains().filter(|(it, ..)| it.removed);
+        self.retire(removed.flat_map(|(.., chain)| chain.keys()));
+        if new.rekey.transport != old.rekey.transport
+            || new.registration.gdoi != old.registration.gdoi
         {
             // Where rekeys come from is part of the Rekey SA's policy, and so is all about the KEK of GDOI. Nobody is excluded here: the message carries
             // traffic keys too (RFC 9838 §3.2.1).
-            rekey.rekey_sa = Some(self.new_rekey_sa(group, new, entropy));
+            self.rekey.rekey_sa = Some(self.new_rekey_sa());
         }
         Ok(())
     }
 
-    /// Numbers the associations that `policy` begins; the associations as they will be.
-    fn begin_associations(
-        &self,
-        group: &Group,
-        policy: &GroupPolicy,
-        rekey: &mut Rekey,
-    ) -> Result<Associations, PlanError> {
-        let mut highest = group.associations.highest();
-        for association in &policy.security_associations {
-            if group.associations.continuing(association).is_none() {
+    /// Numbers the associations that the policy begins.
+    fn begin_associations(&mut self) -> Result<(), PlanError> {
+        let mut highest = self.group.associations.highest();
+        for association in &self.policy.security_associations {
+            if self.group.associations.continuing(association).is_none() {
                 highest = highest.checked_add(1).ok_or(PlanError::NumbersExhausted)?;
-                rekey.new_associations.push(NewAssociation {
+                self.rekey.new_associations.push(NewAssociation {
                     number: highest,
                     name: association.name.clone(),
                 });
             }
         }
-        Ok(group.associations_after(rekey))
+        Ok(())
     }
 
     /// Deletes keys that no sender uses any more: their successor is active for longer than the deactivation delay.
-    fn retire_superseded(&self, group: &Group, rekey: &mut Rekey) {
-        let settled = self
-            .time
-            .minus_millis(u64::from(group.policy.deactivation_delay_ms));
-        let deletion = self.deletion(&group.policy);
-        for (_, _, chain) in group.associations.chains() {
-            let Some(newest) = chain
-                .keys()
-                .iter()
-                .rposition(|key| key.activates <= settled)
-            else {
-                continue;
-            };
-            let superseded = chain
-                .keys()
-                .iter()
-                .take(newest)
-                .filter(|key| key.retired.is_none());
-            rekey
-                .retired
-                .extend(superseded.map(|key| (key.spi, deletion)));
+    fn retire_superseded(&mut self) {
+        let delay_ms = u64::from(self.policy.deactivation_delay_ms);
+        let settled = self.time.minus_millis(delay_ms);
+        for (_, _, chain) in self.group.associations.chains() {
+            let keys = chain.keys();
+            let newest = keys.iter().rposition(|key| key.activates <= settled);
+            self.retire(keys.iter().take(newest.unwrap_or(0)));
         }
     }
 
-    fn deletion(&self, policy: &GroupPolicy) -> LogTime {
-        self.time
-            .plus_millis(u64::from(policy.deactivation_delay_ms))
+    /// Deletes those of `keys` that are not deleted yet, after the deactivation delay.
+    fn retire<'k>(&mut self, keys: impl Iterator<Item = &'k TrafficKey>) {
+        let deletion = self.after(self.policy.deactivation_delay_ms);
+        for key in keys.filter(|key| key.retired.is_none()) {
+            self.rekey.retired.push((key.spi, deletion));
+        }
+    }
+
+    fn after(&self, delay_ms: u32) -> LogTime {
+        self.time.plus_millis(delay_ms.into())
     }
 }
 

@@ -1,12 +1,12 @@
 //! When a group's keys are due for a change. Everything here is a function of replicated state and time, so every
 //! new primary goes on where the last one stopped.
 
-use crds::policy::{GroupPolicy, SecurityAssociationPolicy};
+use crds::policy::GroupPolicy;
 
 use crate::log_time::LogTime;
 use crate::state::group::Group;
 use crate::state::rekey_sa::{LAST_MESSAGE_ID, RekeySa};
-use crate::state::traffic_key::{Associations, Chain};
+use crate::state::traffic_key::Chain;
 
 /// What is due for a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,10 +49,8 @@ impl Need {
 /// What a group needs next at `time` and when; something overdue has a time in the past.
 pub fn next(group: &Group, time: LogTime) -> Option<(LogTime, Need)> {
     let now = LogTime::ZERO;
-    let newest_key = group
-        .next_signing_key
-        .as_ref()
-        .or(group.signing_key.as_ref());
+    let next_key = group.next_signing_key.as_ref();
+    let newest_key = next_key.or(group.signing_key.as_ref());
     if newest_key.is_none_or(|key| key.algorithm != group.policy.rekey.signature) {
         return Some((now, Need::SigningKey));
     }
@@ -69,33 +67,20 @@ pub fn next(group: &Group, time: LogTime) -> Option<(LogTime, Need)> {
     if group.epoch_wanted {
         return Some((now, Need::Epoch));
     }
-    let used_up = |(_, _, _, chain): (_, _, _, Option<&Chain>)| is_used_up(group, chain, time);
-    if chains_in_force(&group.associations).any(used_up) {
+    let chains = || group.associations.slots().map(|slot| slot.chain);
+    if chains().any(|chain| is_used_up(group, chain, time)) {
         return Some((now, Need::TrafficKeyVolume));
     }
-    let traffic = due_chains(group)
-        .map(|due| (due, Need::TrafficKeys))
-        .min_by_key(|(due, _)| *due);
-    let rekey = (
-        key_encryption_key_due(group, rekey_sa),
-        Need::KeyEncryptionKey,
-    );
-    Some(
-        traffic
-            .into_iter()
-            .chain([rekey])
-            .chain(signing_key)
-            .min_by_key(|(due, _)| *due)
-            .unwrap_or(rekey),
-    )
+    let traffic = chains().map(|chain| (chain_due(&group.policy, chain), Need::TrafficKeys));
+    let due = key_encryption_key_due(group, rekey_sa);
+    let all = traffic.chain([(due, Need::KeyEncryptionKey)]);
+    all.chain(signing_key).min_by_key(|(due, _)| *due)
 }
 
 /// What brings the next signing key a step further, and when.
 fn signing_key_change(group: &Group) -> Option<(LogTime, Need)> {
-    let (own, next) = (
-        group.signing_key.as_ref()?,
-        group.next_signing_key.as_ref()?,
-    );
+    let own = group.signing_key.as_ref()?;
+    let next = group.next_signing_key.as_ref()?;
     // A member checks one algorithm from its registration on (RFC 9838 §4.4.2.1.1).
     if own.algorithm != next.algorithm {
         return Some((LogTime::ZERO, Need::Epoch));
@@ -109,32 +94,10 @@ fn signing_key_change(group: &Group) -> Option<(LogTime, Need)> {
     })
 }
 
-/// When each chain in force is due.
-fn due_chains(group: &Group) -> impl Iterator<Item = LogTime> + '_ {
-    chains_in_force(&group.associations).map(|(_, _, _, chain)| chain_due(&group.policy, chain))
-}
-
 /// Whether senders are to change to the chain's next key before its time.
 pub(super) fn is_used_up(group: &Group, chain: Option<&Chain>, time: LogTime) -> bool {
     let delay_ms = u64::from(group.policy.activation_delay_ms);
     chain.is_some_and(|chain| chain.is_used_up(time, delay_ms))
-}
-
-/// Chains of the policy in force: policy of the association, its number, address family, keys. A chain that never
-/// had a key is among them.
-pub(crate) fn chains_in_force(
-    associations: &Associations,
-) -> impl Iterator<Item = (&SecurityAssociationPolicy, u16, u8, Option<&Chain>)> {
-    associations.in_force().flat_map(|association| {
-        crate::state::traffic_key::families(&association.policy).map(move |family| {
-            (
-                &association.policy,
-                association.number,
-                family,
-                association.chains.get(&family),
-            )
-        })
-    })
 }
 
 /// When the successor of a key that ends at `ends` becomes current: the key still opens packets for the deactivation

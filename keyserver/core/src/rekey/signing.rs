@@ -1,7 +1,7 @@
 //! From replicated octets to keys that sign rekeys.
 
 use crds::policy::SignatureAlgorithm;
-use gikev2::crypto::signature::{PrivateKey, SignatureAlgorithm as WireAlgorithm, Signer};
+use gikev2::crypto::signature::{PrivateKey, SignatureAlgorithm as WireAlgorithm, Signer as _};
 
 use crate::error::PlanError;
 use crate::secret::SecretBytes;
@@ -22,13 +22,8 @@ pub fn algorithm_identifier(algorithm: SignatureAlgorithm) -> Vec<u8> {
 
 /// Signs with a group's signing key.
 /// Errors: [`PlanError::SigningKey`] when the key is not of its algorithm.
-pub fn signer(key: &SigningKey) -> Result<Box<dyn Signer>, PlanError> {
-    let private =
-        PrivateKey::from_pkcs8(key.private_key.as_bytes()).map_err(|_| PlanError::SigningKey)?;
-    if private.algorithm() != wire_algorithm(key.algorithm) {
-        return Err(PlanError::SigningKey);
-    }
-    Ok(Box::new(private))
+pub fn signer(key: &SigningKey) -> Result<PrivateKey, PlanError> {
+    open(&key.private_key, key.algorithm)
 }
 
 /// The public half of a PKCS#8 private key as DER SubjectPublicKeyInfo.
@@ -37,10 +32,11 @@ pub fn public_key(
     private_key: &SecretBytes,
     algorithm: SignatureAlgorithm,
 ) -> Result<Vec<u8>, PlanError> {
-    let private =
-        PrivateKey::from_pkcs8(private_key.as_bytes()).map_err(|_| PlanError::SigningKey)?;
-    if private.algorithm() != wire_algorithm(algorithm) {
-        return Err(PlanError::SigningKey);
-    }
-    Ok(private.public_key_spki().to_vec())
+    Ok(open(private_key, algorithm)?.public_key_spki().to_vec())
+}
+
+fn open(pkcs8: &SecretBytes, algorithm: SignatureAlgorithm) -> Result<PrivateKey, PlanError> {
+    let key = PrivateKey::from_pkcs8(pkcs8.as_bytes()).ok();
+    key.filter(|key| key.algorithm() == wire_algorithm(algorithm))
+        .ok_or(PlanError::SigningKey)
 }

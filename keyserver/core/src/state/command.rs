@@ -15,6 +15,7 @@ use crate::log_time::LogTime;
 use crate::secret::SecretBytes;
 use crate::state::key_tree::TreeUpdate;
 use crate::state::membership::Member;
+use crate::state::rekey_sa::RekeySa;
 use crate::state::spi::{DataSpi, RekeySaSpi};
 
 /// First octet of an encoded command.
@@ -66,7 +67,6 @@ pub enum Action {
     PutGroup(Box<GroupPolicy>),
     /// Forgets a group with all its keys.
     DeleteGroup {
-        /// Number of the group.
         group_id: u32,
     },
     /// Sets the key that signs rekeys.
@@ -74,13 +74,11 @@ pub enum Action {
     Register(Box<Register>),
     /// Forgets members: they left, or do not answer. No key changes now.
     RemoveMembers {
-        /// Number of the group.
         group_id: u32,
         registration_ids: Vec<u64>,
     },
     /// Lets an evicted identity register again.
     Admit {
-        /// Number of the group.
         group_id: u32,
         identity: MemberIdentity,
     },
@@ -88,7 +86,6 @@ pub enum Action {
     Rekey(Box<Rekey>),
     /// Delivery of a rekey is over.
     Delivered {
-        /// Number of the group.
         group_id: u32,
         /// Which rekey, by its number in the group.
         number: u64,
@@ -97,7 +94,6 @@ pub enum Action {
     },
     /// Sets Sender-IDs aside for the key server that proposes it, which may have to register members without a quorum.
     SetSenderIdsAside {
-        /// Number of the group.
         group_id: u32,
         count: u32,
     },
@@ -141,9 +137,7 @@ impl Action {
 /// Content of [`Action::SetSigningKey`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SetSigningKey {
-    /// Number of the group.
     pub group_id: u32,
-    /// Label of the key.
     pub label: String,
     /// Algorithm it signs with.
     pub algorithm: SignatureAlgorithm,
@@ -158,7 +152,6 @@ pub struct SetSigningKey {
 /// Content of [`Action::Register`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Register {
-    /// Number of the group.
     pub group_id: u32,
     pub identity: MemberIdentity,
     /// What else its certificate says: its other names, and until when it is valid.
@@ -240,7 +233,6 @@ pub struct Expectation {
 /// Content of [`Action::Rekey`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Rekey {
-    /// Number of the group.
     pub group_id: u32,
     /// The state it was planned against.
     pub expected: Expectation,
@@ -260,6 +252,18 @@ pub struct Rekey {
     pub adopts_signing_key: bool,
     /// The message for the members; `None` while there are no keys to send one under.
     pub message: Option<RekeyDatagrams>,
+}
+
+impl Rekey {
+    /// Registrations that it excludes.
+    pub(crate) fn excluded(&self) -> impl Iterator<Item = &Excluded> {
+        self.rekey_sa.iter().flat_map(|sa| &sa.excluded)
+    }
+
+    /// Whether the traffic key of `spi` begins with it.
+    pub(crate) fn brings(&self, spi: DataSpi) -> bool {
+        self.traffic_keys.iter().any(|key| key.spi == spi)
+    }
 }
 
 /// A security association that begins.
@@ -282,6 +286,19 @@ pub struct NewRekeySa {
     pub excluded: Vec<Excluded>,
     /// Change of the key tree that goes with the exclusion.
     pub tree: Option<TreeUpdate>,
+}
+
+impl NewRekeySa {
+    /// The Rekey SA when it begins at `time`.
+    pub(crate) fn begun(&self, time: LogTime) -> RekeySa {
+        RekeySa {
+            spi: self.spi,
+            keying_material: self.keying_material.clone(),
+            next_message_id: 0,
+            began: time,
+            ends: self.ends,
+        }
+    }
 }
 
 /// A registration that is excluded. It is told once, so that an honest member stops at once.

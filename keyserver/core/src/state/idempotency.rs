@@ -31,12 +31,9 @@ impl RecentOutcomes {
     }
 
     pub(super) fn prune(&mut self, time: LogTime) {
-        while let Some((remembered, key)) = self.order.front() {
-            if time.millis_since(*remembered) <= REMEMBERED_MS {
-                break;
-            }
-            self.outcomes.remove(key);
-            self.order.pop_front();
+        let old = |(at, _): &mut (LogTime, _)| time.millis_since(*at) > REMEMBERED_MS;
+        while let Some((_, key)) = self.order.pop_front_if(old) {
+            self.outcomes.remove(&key);
         }
     }
 }

@@ -128,12 +128,10 @@ impl Membership {
         self.tally.missing.iter().filter_map(|id| self.get(*id))
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.members.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
@@ -143,9 +141,7 @@ impl Membership {
     }
 
     pub fn by_identity(&self, identity: &MemberIdentity) -> Option<&Member> {
-        self.by_identity
-            .get(identity)
-            .and_then(|id| self.members.get(id))
+        self.members.get(self.by_identity.get(identity)?)
     }
 
     /// Registrations by another name of a certificate that has this one, too.
@@ -169,7 +165,6 @@ impl Membership {
         &self.departed
     }
 
-    /// Identities that were evicted.
     pub fn evicted(&self) -> &BTreeSet<MemberIdentity> {
         &self.evicted
     }
@@ -205,8 +200,8 @@ impl Membership {
         }
     }
 
-    pub(super) fn admit(&mut self, identity: &MemberIdentity) -> bool {
-        self.evicted.remove(identity)
+    pub(super) fn admit(&mut self, identity: &MemberIdentity) {
+        self.evicted.remove(identity);
     }
 
     /// The keys these leaves knew are replaced.
@@ -227,11 +222,8 @@ impl Membership {
         let answered = self.tally.missing.difference(&silent);
         let concerned: Vec<u64> = answered.chain(&silent).copied().collect();
         for registration_id in concerned {
-            let Some(member) = self
-                .members
-                .get_mut(&registration_id)
-                .filter(|member| member.acknowledges && told(member))
-            else {
+            let member = self.members.get_mut(&registration_id);
+            let Some(member) = member.filter(|member| member.acknowledges && told(member)) else {
                 continue;
             };
             if silent.contains(&registration_id) {

@@ -24,7 +24,7 @@ use self::spi::SpiAllocator;
 use crate::error::CodecError;
 use crate::log_time::LogTime;
 use crate::outcome::{Outcome, Refused};
-use crate::state::command::{Action, Command, Rekey};
+use crate::state::command::{Action, Command, CommandKey, Rekey};
 
 /// First octet of an encoded state.
 const FORMAT: u8 = 6;
@@ -97,7 +97,7 @@ impl State {
     }
 
     /// The outcome of a command that was applied not long ago.
-    pub fn outcome_of(&self, key: &crate::state::command::CommandKey) -> Option<&Outcome> {
+    pub fn outcome_of(&self, key: &CommandKey) -> Option<&Outcome> {
         self.recent.get(key)
     }
 
@@ -175,65 +175,36 @@ impl State {
             unix_ms: self.unix_ms,
             next_registration_id: self.registrations.saturating_add(1),
         };
-        let not_found = Outcome::Refused(Refused::GroupNotFound);
-        match action {
-            Action::Tick => Outcome::Done,
-            Action::PutGroup(policy) => self.put_group(policy),
-            Action::DeleteGroup { group_id } => self
-                .groups
-                .remove(group_id)
-                .map_or(not_found, |_| Outcome::Done),
-            Action::SetSigningKey(change) => self
-                .groups
-                .get_mut(&change.group_id)
-                .map_or(not_found, |group| group.set_signing_key(change)),
-            Action::Register(request) => {
-                let Some(group) = self.groups.get_mut(&request.group_id) else {
-                    return not_found;
-                };
+        let group = action.group_id().and_then(|id| self.groups.get_mut(&id));
+        match (action, group) {
+            (Action::Tick, _) => {}
+            (Action::PutGroup(policy), _) => return self.put_group(policy),
+            (_, None) => return Outcome::Refused(Refused::GroupNotFound),
+            (Action::DeleteGroup { group_id }, _) => drop(self.groups.remove(group_id)),
+            (Action::SetSigningKey(change), Some(group)) => return group.set_signing_key(change),
+            (Action::Register(request), Some(group)) => {
                 let outcome = group.register(request, &moment);
-                if let Outcome::Registered {
-                    registration_id, ..
-                } = outcome
-                {
-                    self.registrations = registration_id;
+                if matches!(outcome, Outcome::Registered { .. }) {
+                    self.registrations = moment.next_registration_id;
                 }
-                outcome
+                return outcome;
             }
-            Action::RemoveMembers {
-                group_id,
-                registration_ids,
-            } => {
-                let Some(group) = self.groups.get_mut(group_id) else {
-                    return not_found;
-                };
-                group.remove_members(registration_ids);
-                Outcome::Done
+            (
+                Action::RemoveMembers {
+                    registration_ids, ..
+                },
+                Some(group),
+            ) => group.remove_members(registration_ids),
+            (Action::Admit { identity, .. }, Some(group)) => group.members.admit(identity),
+            (Action::Rekey(rekey), _) => return self.rekey(rekey, &moment),
+            (Action::Delivered { number, silent, .. }, Some(group)) => {
+                group.delivered(*number, silent)
             }
-            Action::Admit { group_id, identity } => {
-                let Some(group) = self.groups.get_mut(group_id) else {
-                    return not_found;
-                };
-                group.members.admit(identity);
-                Outcome::Done
+            (Action::SetSenderIdsAside { count, .. }, Some(group)) => {
+                return group.set_sender_ids_aside(*count);
             }
-            Action::Rekey(rekey) => self.rekey(rekey, &moment),
-            Action::Delivered {
-                group_id,
-                number,
-                silent,
-            } => {
-                let Some(group) = self.groups.get_mut(group_id) else {
-                    return not_found;
-                };
-                group.delivered(*number, silent);
-                Outcome::Done
-            }
-            Action::SetSenderIdsAside { group_id, count } => self
-                .groups
-                .get_mut(group_id)
-                .map_or(not_found, |group| group.set_sender_ids_aside(*count)),
         }
+        Outcome::Done
     }
 
     fn put_group(&mut self, policy: &GroupPolicy) -> Outcome {
@@ -266,19 +237,14 @@ impl State {
             return Outcome::Superseded;
         }
         if let Some(new) = &rekey.rekey_sa {
-            let taken = self
-                .groups
-                .values()
-                .filter_map(|group| group.rekey_sa.as_ref())
-                .any(|sa| sa.spi == new.spi);
+            let mut present = self.groups.values().filter_map(|it| it.rekey_sa.as_ref());
+            let taken = present.any(|sa| sa.spi == new.spi);
             if taken || !new.spi.is_valid() {
                 return Outcome::Refused(Refused::SpiTaken);
             }
         }
-        if !self
-            .spis
-            .allocate(rekey.traffic_keys.iter().map(|key| key.spi))
-        {
+        let spis = rekey.traffic_keys.iter().map(|key| key.spi);
+        if !self.spis.allocate(spis) {
             return Outcome::Refused(Refused::SpiTaken);
         }
         match self.groups.get_mut(&rekey.group_id) {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crds::policy::SignatureAlgorithm;
+use gikev2::crypto::digest::sha256;
 use serde::{Deserialize, Serialize};
 
 use super::membership::Membership;
@@ -59,4 +60,9 @@ pub const fn algorithm_name(algorithm: SignatureAlgorithm) -> &'static str {
         SignatureAlgorithm::RsaPss3072 => "RSASSA-PSS 3072",
         SignatureAlgorithm::Ed25519 => "Ed25519",
     }
+}
+
+/// `sha256:` and the hash of a SubjectPublicKeyInfo in hexadecimal.
+pub fn fingerprint(public_key: &[u8]) -> String {
+    format!("sha256:{}", hex::encode(sha256(&[public_key])))
 }

@@ -55,9 +55,7 @@ impl From<RekeySaSpi> for RekeySpi {
 
 impl fmt::Display for RekeySaSpi {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0
-            .iter()
-            .try_for_each(|octet| write!(formatter, "{octet:02x}"))
+        formatter.write_str(&hex::encode(self.0))
     }
 }
 

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crds::policy::{Action, SecurityAssociationPolicy};
+use crds::policy::SecurityAssociationPolicy;
 use serde::{Deserialize, Serialize};
 
+use super::command::NewTrafficKey;
 use super::spi::DataSpi;
 use crate::log_time::LogTime;
+use crate::policy_terms::permits;
 use crate::secret::SecretBytes;
 
 /// One traffic encryption key (Data-Security SA).
@@ -73,20 +75,14 @@ impl Chain {
             .is_some_and(|key| key.used)
     }
 
-    pub(super) fn push(
-        &mut self,
-        spi: DataSpi,
-        keying_material: SecretBytes,
-        activates: LogTime,
-        ends: LogTime,
-    ) {
+    pub(super) fn push(&mut self, new: &NewTrafficKey) {
         self.numbered += 1;
         self.keys.push(TrafficKey {
             number: self.numbered,
-            spi,
-            keying_material,
-            activates,
-            ends,
+            spi: new.spi,
+            keying_material: new.keying_material.clone(),
+            activates: new.activates,
+            ends: new.ends,
             retired: None,
             used: false,
         });
@@ -120,13 +116,17 @@ impl Association {
 }
 
 /// The address families a security association encrypts.
-pub fn families(policy: &SecurityAssociationPolicy) -> impl Iterator<Item = u8> + '_ {
-    [4_u8, 6].into_iter().filter(|family| {
-        policy.rules.iter().any(|rule| {
-            rule.action == Action::Permit
-                && matches!(rule.source, ipnet::IpNet::V4(_)) == (*family == 4)
-        })
-    })
+fn families(policy: &SecurityAssociationPolicy) -> impl Iterator<Item = u8> + '_ {
+    let encrypts = |family: &u8| permits(policy, *family).next().is_some();
+    [4, 6].into_iter().filter(encrypts)
+}
+
+/// An association in force and an address family that it encrypts.
+pub(crate) struct Slot<'a> {
+    pub(crate) association: &'a Association,
+    pub(crate) family: u8,
+    /// `None` when it never had a key.
+    pub(crate) chain: Option<&'a Chain>,
 }
 
 /// The security associations of a group with their keys.
@@ -167,16 +167,29 @@ impl Associations {
         })
     }
 
+    /// Everything that needs keys under the policy in force.
+    pub(crate) fn slots(&self) -> impl Iterator<Item = Slot<'_>> {
+        self.in_force().flat_map(|association| {
+            families(&association.policy).map(move |family| Slot {
+                association,
+                family,
+                chain: association.chains.get(&family),
+            })
+        })
+    }
+
+    fn chains_mut(&mut self) -> impl Iterator<Item = &mut Chain> {
+        let associations = self.by_number.values_mut();
+        associations.flat_map(|association| association.chains.values_mut())
+    }
+
     pub fn keys(&self) -> impl Iterator<Item = &TrafficKey> {
         self.chains().flat_map(|(_, _, chain)| chain.keys())
     }
 
     pub(super) fn key_mut(&mut self, spi: DataSpi) -> Option<&mut TrafficKey> {
-        self.by_number
-            .values_mut()
-            .flat_map(|association| association.chains.values_mut())
-            .flat_map(|chain| chain.keys.iter_mut())
-            .find(|key| key.spi == spi)
+        let mut keys = self.chains_mut().flat_map(|chain| &mut chain.keys);
+        keys.find(|key| key.spi == spi)
     }
 
     pub(super) fn chain_mut(&mut self, number: u16, family: u8) -> Option<&mut Chain> {
@@ -195,15 +208,13 @@ impl Associations {
             return false;
         }
         self.highest = number;
-        self.by_number.insert(
+        let association = Association {
             number,
-            Association {
-                number,
-                policy,
-                removed: false,
-                chains: BTreeMap::new(),
-            },
-        );
+            policy,
+            removed: false,
+            chains: BTreeMap::new(),
+        };
+        self.by_number.insert(number, association);
         true
     }
 
@@ -219,27 +230,15 @@ impl Associations {
 
     /// Forgets keys nobody has any more, and removed associations without keys.
     pub(super) fn prune(&mut self, time: LogTime) {
-        for association in self.by_number.values_mut() {
-            for chain in association.chains.values_mut() {
-                chain.keys.retain(|key| key.gone() > time);
-            }
+        for chain in self.chains_mut() {
+            chain.keys.retain(|key| key.gone() > time);
         }
-        self.by_number.retain(|_, association| {
-            !association.removed
-                || association
-                    .chains
-                    .values()
-                    .any(|chain| !chain.keys.is_empty())
-        });
+        self.by_number
+            .retain(|_, it| !it.removed || it.chains.values().any(|chain| !chain.keys.is_empty()));
     }
 
     /// A new epoch: nothing of the old keys is handed out any more.
     pub(super) fn drop_keys(&mut self) {
-        for association in self.by_number.values_mut() {
-            association
-                .chains
-                .values_mut()
-                .for_each(|chain| chain.keys.clear());
-        }
+        self.chains_mut().for_each(|chain| chain.keys.clear());
     }
 }

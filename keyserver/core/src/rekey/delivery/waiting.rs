@@ -35,10 +35,7 @@ pub(super) struct Waiting {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// The datagrams, as the first copy of an attempt or, with `hurry`, as its second.
-    Copy {
-        /// Whether it is the second one.
-        hurry: bool,
-    },
+    Copy { hurry: bool },
     /// Nothing more: every attempt was used.
     GiveUp,
 }
@@ -61,13 +58,11 @@ impl Waiting {
 
     /// Takes a member out. Answers whether it was here.
     pub(super) fn remove(&mut self, registration_id: u64) -> bool {
-        match self.progress.remove(&registration_id) {
-            Some(progress) => {
-                self.queue.remove(&(progress.due, registration_id));
-                true
-            }
-            None => false,
-        }
+        let Some(progress) = self.progress.remove(&registration_id) else {
+            return false;
+        };
+        self.queue.remove(&(progress.due, registration_id));
+        true
     }
 
     pub(super) fn drain(&mut self) -> impl Iterator<Item = u64> + use<> {

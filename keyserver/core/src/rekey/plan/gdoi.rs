@@ -34,22 +34,17 @@ pub(super) fn build(
         return Ok(None);
     };
     // A group that admits them from now on has none yet.
-    let Some(kek) = gdoi_policy::kek(carrier.spi, &carrier.keying_material) else {
+    let Some(kek) = gdoi_policy::kek(carrier) else {
         return Ok(None);
     };
     let signer = gdoi_policy::signer(signing_key, gdoi).ok_or(PlanError::SigningKey)?;
     let policy = rekey.policy.as_deref().unwrap_or(&group.policy);
-    let (all_teks, all_keks) = (
-        Delete::Teks(vec![Spi::ZERO]),
-        Delete::Keks(vec![RekeySpi::ZERO]),
-    );
     let shuts_out = shuts_out || policy.registration.gdoi.is_none() || excludes_one(group, rekey);
-    let (deletes, told) = if shuts_out {
-        // There is no way to keep one of them out but to have all others register again.
-        (vec![all_teks, all_keks], None)
-    } else if rekey.reason == RekeyReason::Epoch {
-        // Sender-IDs begin again. A router that kept a TEK might use its new one with it, which another had before.
-        (vec![all_teks, all_keks], None)
+    let (deletes, told) = if shuts_out || rekey.reason == RekeyReason::Epoch {
+        // There is no way to keep one of them out but to have all others register again. And with an epoch Sender-IDs begin
+        // again: a router that kept a TEK might use its new one with it, which another had before.
+        let all_teks = Delete::Teks(vec![Spi::ZERO]);
+        (vec![all_teks, Delete::Keks(vec![RekeySpi::ZERO])], None)
     } else {
         let retired: Vec<Spi> = rekey.retired.iter().map(|(spi, _)| (*spi).into()).collect();
         let deletes = Some(retired).filter(|spis| !spis.is_empty());
@@ -70,11 +65,9 @@ pub(super) fn build(
 
 /// Whether a member is excluded that may know the KEK. One that is not registered may have spoken GDOI before.
 fn excludes_one(group: &Group, rekey: &Rekey) -> bool {
-    let excluded = rekey.rekey_sa.iter().flat_map(|sa| &sa.excluded);
+    let mut excluded = rekey.excluded();
     let speaks = |id| group.members.get(id).is_some_and(Member::may_know_gdoi_kek);
-    excluded
-        .into_iter()
-        .any(|it| it.remote.port() == 0 || speaks(it.registration_id))
+    excluded.any(|it| it.remote.port() == 0 || speaks(it.registration_id))
 }
 
 fn told(
@@ -91,22 +84,11 @@ fn told(
         let next = next.filter(|_| rekey.adopts_signing_key);
         let signing_key = next.or(group.signing_key.as_ref());
         let signing_key = signing_key.ok_or(PlanError::NotEstablished)?;
-        told.add_kek(
-            policy,
-            (sa.spi, &sa.keying_material, sa.ends),
-            signing_key,
-            time,
-        )
-        .ok_or(PlanError::SigningKey)?;
+        told.add_kek(policy, &sa.begun(time), signing_key, time)
+            .ok_or(PlanError::SigningKey)?;
     }
-    let new = group_policy::current_and_staged(associations, time)
-        .into_iter()
-        .filter(|entry| {
-            rekey
-                .traffic_keys
-                .iter()
-                .any(|key| key.spi == entry.key.spi)
-        });
+    let mut new = group_policy::current_and_staged(associations, time);
+    new.retain(|entry| rekey.brings(entry.key.spi));
     let mut first = None;
     for entry in new {
         told.add_tek(&entry, policy.direction, time);

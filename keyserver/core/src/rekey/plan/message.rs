@@ -3,16 +3,15 @@
 use gikev2::Secret;
 use gikev2::rekey::key_tree::KeyTreeError;
 use gikev2::rekey::sender::{self, KeyUpdate, NewRekeyKey, RekeyMessage};
-use gikev2::wire::{Delete, GroupSecurityAssociation, ProtocolId, SaPolicy, Spi, WrappedKey};
+use gikev2::wire::{Delete, ProtocolId, Spi, WrappedKey};
 
 use super::Planner;
 use crate::error::PlanError;
-use crate::group_policy::{self, GroupWide, KeyOfGroup};
+use crate::group_policy::{self, GroupWide};
 use crate::keying_material;
 use crate::rekey::signing;
-use crate::state::command::{NewRekeySa, Rekey, RekeyDatagrams, RekeyReason};
+use crate::state::command::{NewRekeySa, Rekey, RekeyReason};
 use crate::state::group::Group;
-use crate::state::rekey_sa::RekeySa;
 use crate::state::traffic_key::Associations;
 
 /// Most SPIs in one Delete payload.
@@ -29,51 +28,29 @@ enum Exclusion {
     Everybody,
 }
 
-/// Builds the message of `rekey`, which makes `associations` of the group's.
+/// Builds the datagrams of `rekey`, which makes `associations` of the group's.
 pub(super) fn build(
     planner: &Planner<'_>,
     group: &Group,
     associations: &Associations,
     rekey: &Rekey,
-) -> Result<RekeyDatagrams, PlanError> {
+) -> Result<Vec<Vec<u8>>, PlanError> {
     let carrier = group.rekey_sa.as_ref().ok_or(PlanError::NotEstablished)?;
-    let signing_key = group
-        .signing_key
-        .as_ref()
-        .ok_or(PlanError::NotEstablished)?;
-    let announced = rekey
-        .rekey_sa
-        .as_ref()
-        .filter(|_| rekey.reason != RekeyReason::Epoch);
+    let signing_key = group.signing_key.as_ref();
+    let signing_key = signing_key.ok_or(PlanError::NotEstablished)?;
+    let (time, begins_epoch) = (planner.time, rekey.reason == RekeyReason::Epoch);
+    let announced = rekey.rekey_sa.as_ref().filter(|_| !begins_epoch);
     let exclusion = announced.map_or(Ok(Exclusion::None), |sa| exclusion(group, sa))?;
 
-    let entries = if announces_traffic_keys(rekey.reason) {
-        announced_keys(planner, associations, rekey)
-    } else {
-        Vec::new()
-    };
+    let mut entries = group_policy::current_and_staged(associations, time);
+    let minimal = is_minimal(planner, rekey.reason);
+    entries.retain(|entry| {
+        announces_traffic_keys(rekey.reason) && (!minimal || rekey.brings(entry.key.spi))
+    });
     let policy = rekey.policy.as_deref().unwrap_or(&group.policy);
-    let mut policies: Vec<SaPolicy> = Vec::new();
-    if let Some(sa) = announced {
-        let begun = RekeySa {
-            spi: sa.spi,
-            keying_material: sa.keying_material.clone(),
-            next_message_id: 0,
-            began: planner.time,
-            ends: sa.ends,
-        };
-        policies.push(group_policy::rekey_policy(
-            &begun,
-            policy,
-            planner.time,
-            None,
-        ));
-    }
-    policies.extend(
-        entries
-            .iter()
-            .map(|entry| group_policy::data_policy(entry, planner.time)),
-    );
+    let of_sa = |sa: &NewRekeySa| group_policy::rekey_policy(&sa.begun(time), policy, time, None);
+    let data = entries.iter().map(|it| group_policy::data_policy(it, time));
+    let policies = announced.map(of_sa).into_iter().chain(data).collect();
     let group_wide = group_policy::group_wide(&GroupWide {
         policy,
         revision: group
@@ -81,17 +58,17 @@ pub(super) fn build(
             .saturating_add(u64::from(rekey.policy.is_some())),
         transport: &group.policy.rekey.transport,
         associations,
-        pseudotime_ms: group.pseudotime_ms(planner.time),
+        pseudotime_ms: group.pseudotime_ms(time),
         sender: false,
-        complete: states_list(planner, rekey),
+        // The access list is most of a message, and repeated only for those who may lack it.
+        complete: rekey.policy.is_some() || !(planner.all_have_list || minimal),
         next_signing_key: group
             .announced_signing_key()
             .filter(|_| !rekey.adopts_signing_key),
     });
     let gsa = group_policy::payload(policies, group_wide);
 
-    let excludes_all =
-        rekey.reason == RekeyReason::Epoch || matches!(exclusion, Exclusion::Everybody);
+    let excludes_all = begins_epoch || matches!(exclusion, Exclusion::Everybody);
     let deletes = match rekey.reason {
         // Everybody registers again, and keeps the traffic keys until those of the new epoch are in use.
         RekeyReason::Epoch => vec![Delete::exclusion()],
@@ -123,58 +100,27 @@ pub(super) fn build(
         };
         keys.rekey = Some(((*spi).into(), new_key));
     }
-    let datagrams = seal(
-        fragment_size(planner, group),
-        carrier,
-        signing_key,
-        &deletes,
-        excludes_all,
-        &gsa,
-        keys,
-    )?;
-    Ok(RekeyDatagrams {
-        spi: carrier.spi,
-        message_id: carrier.next_message_id,
-        datagrams,
-    })
-}
-
-/// A message is cut only when everybody who is to read it negotiated that; otherwise it is one datagram, which IP
-/// may have to cut (RFC 9838 §2.4.1.2).
-fn fragment_size(planner: &Planner<'_>, group: &Group) -> Option<usize> {
-    group
-        .members
-        .all_take_fragments()
-        .then_some(planner.fragment_size)
-}
-
-fn seal(
-    fragment_size: Option<usize>,
-    carrier: &RekeySa,
-    signing_key: &crate::state::signing_key::SigningKey,
-    deletes: &[Delete],
-    only_deletes: bool,
-    gsa: &GroupSecurityAssociation,
-    keys: KeyUpdate<'_>,
-) -> Result<Vec<Vec<u8>>, PlanError> {
     let message = RekeyMessage {
         spi: carrier.spi.into(),
         message_id: carrier.next_message_id,
-        gsa: (!only_deletes).then_some(gsa),
-        keys: if only_deletes {
+        gsa: (!excludes_all).then_some(&gsa),
+        keys: if excludes_all {
             KeyUpdate::default()
         } else {
             keys
         },
-        deletes,
+        deletes: &deletes,
         notifies: &[],
     };
+    // A message is cut only when everybody who is to read it negotiated that; otherwise it is one datagram, which IP
+    // may have to cut (RFC 9838 §2.4.1.2).
+    let fragment_size = Some(planner.fragment_size).filter(|_| group.members.all_take_fragments());
     let carrier_keys = keying_material::of(&carrier.keying_material)?;
     let signer = signing::signer(signing_key)?;
     Ok(sender::build(
         &message,
         &carrier_keys,
-        signer.as_ref(),
+        &signer,
         fragment_size,
     )?)
 }
@@ -204,28 +150,6 @@ fn is_minimal(planner: &Planner<'_>, reason: RekeyReason) -> bool {
         RekeyReason::KeyEncryptionKey | RekeyReason::Eviction => true,
         _ => false,
     }
-}
-
-/// The access list is most of a message, and repeated only for those who may lack it.
-fn states_list(planner: &Planner<'_>, rekey: &Rekey) -> bool {
-    rekey.policy.is_some() || !(planner.all_have_list || is_minimal(planner, rekey.reason))
-}
-
-fn announced_keys<'a>(
-    planner: &Planner<'_>,
-    associations: &'a Associations,
-    rekey: &Rekey,
-) -> Vec<KeyOfGroup<'a>> {
-    let mut entries = group_policy::current_and_staged(associations, planner.time);
-    if is_minimal(planner, rekey.reason) {
-        entries.retain(|entry| {
-            rekey
-                .traffic_keys
-                .iter()
-                .any(|key| key.spi == entry.key.spi)
-        });
-    }
-    entries
 }
 
 fn deletes(rekey: &Rekey) -> Vec<Delete> {

@@ -1,104 +1,48 @@
 //! Places traffic keys in time: which chain gets how many keys, and when each becomes current.
 
-use crds::policy::{GroupPolicy, SecurityAssociationPolicy};
-use gikev2::Entropy;
-
-use super::Planner;
+use super::Draft;
 use crate::error::PlanError;
 use crate::log_time::LogTime;
 use crate::rekey::schedule;
 use crate::secret::SecretBytes;
-use crate::state::command::{NewTrafficKey, Rekey, Rescheduled};
-use crate::state::spi::DataSpi;
-use crate::state::traffic_key::{Associations, Chain};
+use crate::state::command::{NewTrafficKey, Rescheduled};
+use crate::state::traffic_key::{Chain, Slot};
 
 /// Chains due within this fraction of their period are served by one rekey …
 const TOGETHER_FRACTION: u64 = 20;
 /// … but never earlier than this, in milliseconds.
 const TOGETHER_MS: u64 = 1_000;
 
-/// Adds traffic keys to a rekey.
-pub(super) struct Timeline<'a> {
-    time: LogTime,
-    spis: Box<dyn Iterator<Item = DataSpi> + 'a>,
-    rekey: &'a mut Rekey,
-    policy: &'a GroupPolicy,
-    entropy: &'a mut dyn Entropy,
-}
-
-/// A chain to add keys to.
-struct Slot<'a> {
-    policy: &'a SecurityAssociationPolicy,
-    number: u16,
-    family: u8,
-}
-
-impl<'a> Timeline<'a> {
-    pub(super) fn new(
-        planner: &'a Planner<'_>,
-        rekey: &'a mut Rekey,
-        policy: &'a GroupPolicy,
-        entropy: &'a mut dyn Entropy,
-    ) -> Self {
-        let spis = Box::new(planner.state.spis().upcoming().map(|(spi, _)| spi));
-        Self {
-            time: planner.time,
-            spis,
-            rekey,
-            policy,
-            entropy,
-        }
-    }
-
-    /// A first key that activates at `first` and staged ones after it, for every chain in force.
-    pub(super) fn every_chain(
-        self,
-        associations: &Associations,
-        first: LogTime,
-    ) -> Result<(), PlanError> {
-        self.chains_of(associations, first, |_| true)
-    }
-
-    /// The same for the chains of the associations that `wanted` picks by number.
-    pub(super) fn chains_of(
-        mut self,
-        associations: &Associations,
-        first: LogTime,
+impl Draft<'_> {
+    /// A first key that activates `delay_ms` from now and staged ones after it, for the associations in force that `wanted`
+    /// picks by number.
+    pub(super) fn begin_chains(
+        &mut self,
+        delay_ms: u64,
         wanted: impl Fn(u16) -> bool,
     ) -> Result<(), PlanError> {
-        for (policy, number, family, _) in schedule::chains_in_force(associations) {
-            if wanted(number) {
-                let slot = Slot {
-                    policy,
-                    number,
-                    family,
-                };
-                let ends = self.add(&slot, first)?;
-                self.stage(&slot, ends, 0, usize::from(self.policy.prestaged_keys))?;
-            }
+        let associations = self.group.associations_after(&self.rekey);
+        for slot in associations
+            .slots()
+            .filter(|it| wanted(it.association.number))
+        {
+            let ends = self.add(&slot, self.time.plus_millis(delay_ms))?;
+            self.stage(&slot, ends, 0, usize::from(self.policy.prestaged_keys))?;
         }
         Ok(())
     }
 
     /// Further keys for the chains that are due, or will be within a moment.
-    pub(super) fn due_chains(mut self, associations: &Associations) -> Result<(), PlanError> {
-        for (policy, number, family, chain) in schedule::chains_in_force(associations) {
+    pub(super) fn due_chains(&mut self) -> Result<(), PlanError> {
+        for slot in self.group.associations.slots() {
+            let (policy, chain) = (&slot.association.policy, slot.chain);
             let together = TOGETHER_MS.min(policy.lifetime_ms / TOGETHER_FRACTION);
             let horizon = self.time.plus_millis(together);
             if schedule::chain_due(self.policy, chain) > horizon {
                 continue;
             }
-            let slot = Slot {
-                policy,
-                number,
-                family,
-            };
-            let usable = chain.is_some_and(|chain| {
-                chain
-                    .keys()
-                    .iter()
-                    .any(|key| key.retired.is_none() && key.gone() > self.time)
-            });
+            let mut keys = chain.into_iter().flat_map(Chain::keys);
+            let usable = keys.any(|key| key.retired.is_none() && key.gone() > self.time);
             let last = chain.and_then(Chain::last).filter(|_| usable);
             let staged = chain.map_or(0, |chain| chain.staged(horizon).count());
             let wanted = usize::from(self.policy.prestaged_keys);
@@ -117,22 +61,15 @@ impl<'a> Timeline<'a> {
     /// The next staged key of each chain that `wanted` picks becomes current after the activation delay; those behind it
     /// follow at their usual distance, and the staged number is restored.
     pub(super) fn bring_forward(
-        mut self,
-        associations: &Associations,
+        &mut self,
         wanted: impl Fn(Option<&Chain>) -> bool,
     ) -> Result<(), PlanError> {
-        let soon = self
-            .time
-            .plus_millis(u64::from(self.policy.activation_delay_ms));
-        for (policy, number, family, chain) in schedule::chains_in_force(associations) {
+        let soon = self.after(self.policy.activation_delay_ms);
+        for slot in self.group.associations.slots() {
+            let (policy, chain) = (&slot.association.policy, slot.chain);
             if !wanted(chain) {
                 continue;
             }
-            let slot = Slot {
-                policy,
-                number,
-                family,
-            };
             // A key that was brought forward a moment ago stays where it is.
             let mut last = None;
             let mut staged = 0;
@@ -165,9 +102,7 @@ impl<'a> Timeline<'a> {
         staged: usize,
         wanted: usize,
     ) -> Result<(), PlanError> {
-        let earliest = self
-            .time
-            .plus_millis(u64::from(self.policy.activation_delay_ms));
+        let earliest = self.after(self.policy.activation_delay_ms);
         for _ in staged..wanted {
             last = self.add(slot, schedule::succession(self.policy, last).max(earliest))?;
         }
@@ -177,10 +112,11 @@ impl<'a> Timeline<'a> {
     /// Adds one key; answers when it ends.
     fn add(&mut self, slot: &Slot<'_>, activates: LogTime) -> Result<LogTime, PlanError> {
         let spi = self.spis.next().ok_or(PlanError::NumbersExhausted)?;
-        let ends = activates.plus_millis(slot.policy.lifetime_ms);
-        let octets = slot.policy.encryption.keying_material_octets();
+        let policy = &slot.association.policy;
+        let ends = activates.plus_millis(policy.lifetime_ms);
+        let octets = policy.encryption.keying_material_octets();
         self.rekey.traffic_keys.push(NewTrafficKey {
-            association: slot.number,
+            association: slot.association.number,
             family: slot.family,
             spi,
             keying_material: SecretBytes::random(octets, self.entropy),

@@ -36,10 +36,7 @@ impl Group {
             self.epoch_wanted = true;
             return Outcome::Refused(Refused::SenderIdsExhausted);
         };
-        let previous = self
-            .members
-            .by_identity(&request.identity)
-            .map(|m| (m.registration_id, m.leaf, m.epoch));
+        let previous = known.map(|m| (m.registration_id, m.leaf, m.epoch));
         let leaf = match previous {
             Some((_, leaf, epoch)) if epoch == self.epoch => {
                 self.tree.rejoin(leaf, &request.tree_entropy).map(|()| leaf)
@@ -103,10 +100,8 @@ impl Group {
 
     pub(in crate::state) fn remove_members(&mut self, registration_ids: &[u64]) {
         for id in registration_ids {
-            let outdated = self
-                .members
-                .get(*id)
-                .is_some_and(|member| member.epoch != self.epoch);
+            let member = self.members.get(*id);
+            let outdated = member.is_some_and(|member| member.epoch != self.epoch);
             if outdated {
                 self.members.take(*id)
             } else {

@@ -6,9 +6,9 @@ use crds::policy::RekeyTransport;
 
 use super::{Group, Moment};
 use crate::outcome::{Outcome, Refused};
-use crate::state::command::{Rekey, RekeyDatagrams, RekeyReason};
+use crate::state::command::{NewTrafficKey, Rekey, RekeyDatagrams, RekeyReason};
 use crate::state::key_tree::GroupTree;
-use crate::state::rekey_sa::{RekeySa, SentRekey};
+use crate::state::rekey_sa::SentRekey;
 use crate::state::sender_id::SenderIds;
 use crate::state::signing_key::Announcement;
 use crate::state::traffic_key::Associations;
@@ -17,11 +17,9 @@ impl Group {
     /// Whether a rekey can be carried out: it is for this state and does not contradict itself.
     pub(in crate::state) fn check_rekey(&self, rekey: &Rekey) -> Result<(), Outcome> {
         let inconsistent = Err(Outcome::Refused(Refused::Inconsistent));
-        if rekey.expected.generation != self.generation
-            || rekey
-                .expected
-                .next_key_id
-                .is_some_and(|id| id != self.tree.tree().next_key_id())
+        let (expected, next_key_id) = (&rekey.expected, self.tree.tree().next_key_id());
+        if expected.generation != self.generation
+            || expected.next_key_id.is_some_and(|id| id != next_key_id)
         {
             return Err(Outcome::Superseded);
         }
@@ -37,7 +35,7 @@ impl Group {
             return inconsistent;
         }
         // Who left meanwhile would be shut out by nothing.
-        let mut excluded = rekey.rekey_sa.iter().flat_map(|sa| &sa.excluded);
+        let mut excluded = rekey.excluded();
         if excluded.any(|it| self.members.get(it.registration_id).is_none()) {
             return Err(Outcome::Superseded);
         }
@@ -46,15 +44,10 @@ impl Group {
         if cut && !self.members.all_take_fragments() {
             return Err(Outcome::Superseded);
         }
-        let starts = |key: &crate::state::command::NewTrafficKey| {
-            let known = rekey
-                .new_associations
-                .iter()
-                .any(|new| new.number == key.association)
-                || self
-                    .associations
-                    .in_force()
-                    .any(|association| association.number == key.association);
+        let starts = |key: &NewTrafficKey| {
+            let begun = rekey.new_associations.iter().map(|new| new.number);
+            let mut numbers = begun.chain(self.associations.in_force().map(|it| it.number));
+            let known = numbers.any(|number| number == key.association);
             known && [4, 6].contains(&key.family) && key.activates < key.ends
         };
         if !rekey.traffic_keys.iter().all(starts) {
@@ -63,10 +56,8 @@ impl Group {
         let policy = rekey.policy.as_deref().unwrap_or(&self.policy);
         let mut highest = self.associations.highest();
         for new in &rekey.new_associations {
-            let known = policy
-                .security_associations
-                .iter()
-                .any(|sa| sa.name == new.name);
+            let mut associations = policy.security_associations.iter();
+            let known = associations.any(|sa| sa.name == new.name);
             // Counting beyond the last number would end every key server at the same entry of the log.
             if highest.checked_add(1) != Some(new.number) || !known {
                 return inconsistent;
@@ -118,13 +109,7 @@ impl Group {
                     self.exclusion_wanted = false;
                 }
             }
-            self.rekey_sa = Some(RekeySa {
-                spi: new.spi,
-                keying_material: new.keying_material.clone(),
-                next_message_id: 0,
-                began: moment.time,
-                ends: new.ends,
-            });
+            self.rekey_sa = Some(new.begun(moment.time));
         }
         match rekey.reason {
             RekeyReason::Eviction => self.eviction_pending = true,
@@ -134,8 +119,11 @@ impl Group {
         self.generation += 1;
         let number = rekey.message.as_ref().map(|message| {
             *self.rekeys.entry(rekey.reason).or_default() += 1;
-            let mut sent = SentRekey {
-                number: self.sent.next_number(),
+            // All of them registered before this command.
+            let addressed = self.members.of_epoch(told_epoch);
+            let number = self.sent.next_number();
+            self.sent.push(SentRekey {
+                number,
                 reason: rekey.reason,
                 message: message.clone(),
                 transport,
@@ -143,15 +131,10 @@ impl Group {
                 committed_unix_ms: moment.unix_ms,
                 epoch: told_epoch,
                 before_registration: moment.next_registration_id,
-                addressed: 0,
+                addressed,
                 silent: 0,
-                delivered: false,
-            };
-            // All of them registered before this command.
-            sent.addressed = self.members.of_epoch(told_epoch);
-            sent.delivered = sent.addressed == 0;
-            let number = sent.number;
-            self.sent.push(sent);
+                delivered: addressed == 0,
+            });
             if self.announcement.is_none() && self.announced_signing_key().is_some() {
                 self.announcement = Some(Announcement {
                     first_rekey: number,
@@ -179,11 +162,8 @@ impl Group {
 
     /// The security associations with their keys as `rekey` makes them.
     pub(crate) fn associations_after(&self, rekey: &Rekey) -> Associations {
-        let policies = &rekey
-            .policy
-            .as_deref()
-            .unwrap_or(&self.policy)
-            .security_associations;
+        let policy = rekey.policy.as_deref().unwrap_or(&self.policy);
+        let policies = &policy.security_associations;
         let mut after = self.associations.clone();
         if rekey.reason == RekeyReason::Epoch {
             after.drop_keys();
@@ -207,12 +187,7 @@ impl Group {
         }
         for new in &rekey.traffic_keys {
             if let Some(chain) = after.chain_mut(new.association, new.family) {
-                chain.push(
-                    new.spi,
-                    new.keying_material.clone(),
-                    new.activates,
-                    new.ends,
-                );
+                chain.push(new);
             }
         }
         after
@@ -250,12 +225,8 @@ impl Group {
         } else if rekey.reason == RekeyReason::Epoch {
             // They were told to register again, or cannot be reached. A rekey before that one may end after it began: then most
             // of them have not heard of it yet, and whoever is not in the table is told nothing.
-            let outdated: Vec<u64> = self
-                .members
-                .iter()
-                .filter(|member| rekey.addresses(member))
-                .map(|member| member.registration_id)
-                .collect();
+            let told = self.members.iter().filter(|member| rekey.addresses(member));
+            let outdated: Vec<u64> = told.map(|member| member.registration_id).collect();
             for id in outdated {
                 self.members.take(id);
             }
