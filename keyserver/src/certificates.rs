@@ -60,6 +60,12 @@ pub fn is_of_a_server(chain: Option<&[CertificateDer<'_>]>) -> bool {
     }
 }
 
+/// The name in `host:port` that a certificate must be for.
+pub(crate) fn host_of(address: &str) -> &str {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    host.trim_start_matches('[').trim_end_matches(']')
+}
+
 /// Longest time from now that is counted with: ten years.
 const LONGEST: Duration = Duration::from_secs(10 * 365 * 86_400);
 

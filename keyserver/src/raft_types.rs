@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
+use openraft::Instant as _;
 use openraft::alias::{
     CommittedLeaderIdOf, EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf,
 };
@@ -43,6 +45,22 @@ pub type Snapshot = SnapshotOf<Types, SnapshotOctets>;
 /// What the consensus tells about itself.
 pub type Metrics = openraft::RaftMetrics<Types>;
 
+/// Whether node `id` answered a heartbeat less than `time` ago. Only the leader knows.
+pub(crate) fn answered_within(metrics: &Metrics, id: NodeId, time: Duration) -> bool {
+    let answered = metrics
+        .heartbeat
+        .as_ref()
+        .and_then(|all| all.get(&id)?.as_ref());
+    answered.is_some_and(|at| at.elapsed() < time)
+}
+
+/// How many entries of the leader's log node `id` is not known to hold.
+pub(crate) fn entries_behind(metrics: &Metrics, id: NodeId) -> u64 {
+    let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
+    let last = metrics.last_log_index.unwrap_or(0);
+    last.saturating_sub(matched.map_or(0, |it| it.index()))
+}
+
 /// Fingerprint of the key that signs a group's rekeys, by the name of the group.
 pub type SigningKeys = BTreeMap<String, String>;
 
@@ -67,19 +85,9 @@ pub struct KeyServerNode {
 impl KeyServerNode {
     /// Whether both say the same about themselves, whatever they know of others.
     pub fn describes_the_same(&self, other: &Self) -> bool {
-        let Self {
-            name,
-            raft_address,
-            ike_addresses,
-            admin_address,
-            priority,
-            retired: _,
-        } = self;
-        *name == other.name
-            && *raft_address == other.raft_address
-            && *ike_addresses == other.ike_addresses
-            && *admin_address == other.admin_address
-            && *priority == other.priority
+        let mut same = self.clone();
+        same.retired.clone_from(&other.retired);
+        same == *other
     }
 }
 

@@ -4,25 +4,25 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 use prometheus_client::metrics::counter::Counter;
 use rustls::{ClientConfig, ServerConfig};
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::foreign_peers::ForeignPeers;
-use super::handover::Handover;
+use super::join_requests::JoinRequests;
 use super::membership::MembershipManager;
-use super::proposal::Proposer;
-use super::removal::Remover;
+use super::removal::Removal;
 use super::role::{Role, watch_role};
 use super::roster::Roster;
 use super::state_machine::{Application, StateMachine};
 use super::succession::watch_elections;
-use super::transport::{Heard, Meters, Network, Peers, Service, serve};
+use super::transport::{Heard, Network, Peers, Service, serve};
 use crate::raft::state_machine::Raft;
-use crate::raft_types::SigningKeys;
+use crate::raft_types::{KeyServerNode, NodeId, SigningKeys};
 use crate::storage::Store;
 
 /// Entries between two snapshots.
@@ -101,17 +101,37 @@ pub enum ConsensusError {
 }
 
 pub struct Consensus<A: Application> {
-    raft: Raft<A>,
-    peers: Peers,
-    store: Store,
-    role: watch::Receiver<Role>,
-    heard: watch::Receiver<Option<Heard>>,
-    foreign_peers: Arc<ForeignPeers>,
-    roster: watch::Receiver<Roster>,
-    waiting: Arc<watch::Sender<Option<String>>>,
-    remover: Remover,
-    timing: Timing,
+    pub links: Links<A>,
     tasks: JoinSet<()>,
+}
+
+/// The ways to a running consensus; clones share them. What is in a `watch` channel follows every change.
+#[derive(Clone)]
+pub struct Links<A: Application> {
+    pub raft: Raft<A>,
+    pub store: Store,
+    pub peers: Peers,
+    pub role: watch::Receiver<Role>,
+    /// When the primary was last heard here.
+    pub heard: watch::Receiver<Option<Heard>>,
+    pub roster: watch::Receiver<Roster>,
+    /// Key servers that were refused: of another formation, or not configured.
+    pub foreign_peers: Arc<ForeignPeers>,
+    /// What this key server waits for while there is no primary it works with.
+    pub waiting: watch::Sender<Option<String>>,
+    pub(super) join_requests: Arc<JoinRequests>,
+    pub(super) removals: mpsc::Sender<Removal>,
+    pub(super) timing: Timing,
+}
+
+impl<A: Application> Links<A> {
+    /// The leader, as far as it is known here; it may be this node.
+    pub(super) fn leader(&self) -> Option<(NodeId, KeyServerNode)> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let leader = metrics.current_leader?;
+        Some((leader, metrics.membership_config.get_node(&leader)?.clone()))
+    }
 }
 
 impl<A: Application> Consensus<A> {
@@ -121,152 +141,58 @@ impl<A: Application> Consensus<A> {
         store: Store,
         application: A,
     ) -> Result<Self, ConsensusError> {
-        let listener =
-            TcpListener::bind(settings.listen)
-                .await
-                .map_err(|error| ConsensusError::Listen {
-                    address: settings.listen,
-                    cause: error.to_string(),
-                })?;
-        let config = configuration(&settings.timing)?;
+        let (address, timing) = (settings.listen, settings.timing);
+        let listener = TcpListener::bind(address).await.map_err(|error| {
+            let cause = error.to_string();
+            ConsensusError::Listen { address, cause }
+        })?;
+        let config = configuration(&timing)?;
         let peers = Peers::new(store.clone(), settings.client_tls, settings.renewed);
         let (hears, heard) = watch::channel(None);
         let node_id = store.node_id();
-        let raft = Raft::new(
-            node_id,
-            Arc::new(config),
-            Network::new(peers.clone(), node_id, heard.clone()),
-            store.clone(),
-            StateMachine::new(application, store.clone()),
-        )
-        .await
-        .map_err(|error| ConsensusError::Start(error.to_string()))?;
-        let service = Arc::new(Service::new(
-            raft.clone(),
-            store.clone(),
-            settings.roster.clone(),
-            hears,
-            settings.refused,
-            &peers,
-        ));
+        let network = Network::new(peers.clone(), node_id, heard.clone());
+        let machine = StateMachine::new(application, store.clone());
+        let raft = Raft::new(node_id, Arc::new(config), network, store.clone(), machine)
+            .await
+            .map_err(|error| ConsensusError::Start(error.to_string()))?;
         let (roles, role) = watch::channel(Role::Joining);
-        let waiting = Arc::new(watch::Sender::new(None));
-        let mut tasks = JoinSet::new();
-        tasks.spawn(watch_role(
-            raft.clone(),
-            heard.clone(),
-            settings.timing.election_maximum,
-            roles,
-        ));
-        tasks.spawn(watch_elections(
-            raft.clone(),
-            heard.clone(),
-            settings.timing,
-        ));
-        let (remover, removals) = Remover::channel();
-        let roster = settings.roster.clone();
-        let manager = MembershipManager::new(
-            raft.clone(),
-            store.clone(),
-            peers.clone(),
-            settings.roster,
-            settings.signing_keys,
-            settings.timing.voter_replacement,
-            role.clone(),
-            waiting.clone(),
-            service.join_requests(),
-            removals,
-        );
-        let foreign_peers = service.foreign_peers();
-        tasks.spawn(serve(
-            listener,
-            settings.server_tls,
-            service,
-            settings.timing.connection_lifetime,
-        ));
-        tasks.spawn(manager.run());
-        tasks.spawn(bound_log(raft.clone(), store.clone()));
-        Ok(Self {
+        let (removals, asked) = mpsc::channel(16);
+        let links = Links {
             raft,
-            peers,
             store,
+            peers,
             role,
             heard,
-            foreign_peers,
-            roster,
-            waiting,
-            remover,
-            timing: settings.timing,
-            tasks,
-        })
-    }
-
-    /// The library's handle, for metrics.
-    pub fn raft(&self) -> &Raft<A> {
-        &self.raft
-    }
-
-    pub fn store(&self) -> &Store {
-        &self.store
-    }
-
-    /// What this key server is, as it changes.
-    pub fn role(&self) -> watch::Receiver<Role> {
-        self.role.clone()
-    }
-
-    /// When the primary was last heard here, as it changes.
-    pub fn heard(&self) -> watch::Receiver<Option<Heard>> {
-        self.heard.clone()
-    }
-
-    /// Counts what is said to and by each of the other key servers.
-    pub fn meters(&self) -> Meters {
-        self.peers.meters()
-    }
-
-    /// What the configuration says, as it changes.
-    pub fn roster(&self) -> watch::Receiver<Roster> {
-        self.roster.clone()
-    }
-
-    /// Key servers that were refused: of another formation, or not configured.
-    pub fn foreign_peers(&self) -> Arc<ForeignPeers> {
-        self.foreign_peers.clone()
-    }
-
-    /// What this key server waits for while there is no primary it works with, as it changes.
-    pub fn waiting(&self) -> watch::Receiver<Option<String>> {
-        self.waiting.subscribe()
-    }
-
-    /// Gives commands to the leader, wherever it is.
-    pub fn proposer(&self) -> Proposer<A> {
-        Proposer::new(self.raft.clone(), self.peers.clone())
-    }
-
-    /// Hands leadership on, if this node leads.
-    pub fn successor(&self) -> Handover<A> {
-        Handover::new(self.raft.clone(), self.timing.election_maximum * 3)
-    }
-
-    /// Removes key servers from the group, if this node leads.
-    pub fn remover(&self) -> Remover {
-        self.remover.clone()
+            roster: settings.roster,
+            foreign_peers: Arc::default(),
+            waiting: watch::Sender::new(None),
+            join_requests: Arc::default(),
+            removals,
+            timing,
+        };
+        let service = Arc::new(Service::new(links.clone(), hears, settings.refused));
+        let lifetime = timing.connection_lifetime;
+        let mut tasks = JoinSet::new();
+        tasks.spawn(watch_role(links.clone(), roles));
+        tasks.spawn(watch_elections(links.clone()));
+        tasks.spawn(serve(listener, settings.server_tls, service, lifetime));
+        tasks.spawn(MembershipManager::new(links.clone(), settings.signing_keys, asked).run());
+        tasks.spawn(bound_log(links.clone()));
+        Ok(Self { links, tasks })
     }
 
     /// Hands leadership on and stops.
     pub async fn shutdown(mut self) {
-        self.successor().hand_over().await;
+        self.links.hand_over().await;
         // The task has ended already when this fails.
-        let _ = self.raft.shutdown().await;
-        self.peers.close();
+        let _ = self.links.raft.shutdown().await;
+        self.links.peers.close();
         self.tasks.shutdown().await;
     }
 }
 
 /// Asks for a snapshot when the log has grown by many octets, however few entries they are.
-async fn bound_log<A: Application>(raft: Raft<A>, store: Store) {
+async fn bound_log<A: Application>(Links { raft, store, .. }: Links<A>) {
     loop {
         tokio::time::sleep(SNAPSHOT_CHECK).await;
         if store.octets_since_snapshot() > SNAPSHOT_OCTETS

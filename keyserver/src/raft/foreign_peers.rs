@@ -2,10 +2,11 @@
 //! volume of another group or of a restored backup. With the state comes another key that signs rekeys.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use crate::raft_types::{Incarnation, SigningKeys};
+use crate::shared::locked;
 
 /// How long one is remembered after its last word. It speaks about twice a second.
 const REMEMBERED: Duration = Duration::from_secs(30);
@@ -33,7 +34,7 @@ pub struct ForeignPeers {
 impl ForeignPeers {
     /// `foreign_peer` was refused at `now`. Whether that is news.
     pub(super) fn note(&self, now: Instant, foreign_peer: ForeignPeer) -> bool {
-        let mut refused = self.refused();
+        let mut refused = locked(&self.refused);
         refused.retain(|_, (at, _)| fresh(now, *at));
         let known = refused
             .get(&foreign_peer.name)
@@ -46,15 +47,11 @@ impl ForeignPeers {
 
     /// Those that were refused lately, by name.
     pub fn recent(&self, now: Instant) -> Vec<ForeignPeer> {
-        let refused = self.refused();
+        let refused = locked(&self.refused);
         let recent = refused.values().filter(|(at, _)| fresh(now, *at));
         recent
             .map(|(_, foreign_peer)| foreign_peer.clone())
             .collect()
-    }
-
-    fn refused(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, ForeignPeer)>> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

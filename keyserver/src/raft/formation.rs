@@ -28,15 +28,16 @@ impl<A: Application> MembershipManager<A> {
     /// Forms the group when this key server is the one to do it and it is safe.
     pub(super) async fn form(&mut self) {
         self.introduce(true);
-        self.peers.retain(&self.roster.addresses());
+        let peers = &self.links.peers;
+        peers.retain(&self.roster.addresses());
         let others: Vec<InitialMember> = self.roster.others().cloned().collect();
         let answers = join_all(
             others
                 .iter()
-                .map(|member| self.peers.hello(&member.address, HELLO_TIMEOUT)),
+                .map(|it| peers.hello(&it.address, HELLO_TIMEOUT)),
         )
         .await;
-        if let Some(incarnation) = self.join_requests.formed(runtime::clock::now()) {
+        if let Some(incarnation) = self.links.join_requests.formed(runtime::clock::now()) {
             self.say(Some(format!(
                 "this data directory is empty, but a key server of incarnation {incarnation} spoke to it: waiting for its primary to take this key server in"
             )));
@@ -47,19 +48,16 @@ impl<A: Application> MembershipManager<A> {
         match decide(own, founder, others.iter().zip(answers)) {
             Decision::Wait(why) => self.say(Some(why)),
             Decision::Form(mut members) => {
-                members.push((self.store.node_id(), self.roster.own.clone()));
+                members.push((self.links.store.node_id(), self.roster.own.clone()));
                 self.initialise(members).await;
             }
         }
     }
 
     async fn initialise(&mut self, mut members: Vec<(NodeId, KeyServerNode)>) {
-        let incarnation = self
-            .store
-            .identity()
-            .incarnation
-            .unwrap_or_else(|| Incarnation(runtime::entropy::bytes()));
-        if let Err(error) = self.store.adopt(incarnation).await {
+        let stored = self.links.store.identity().incarnation;
+        let incarnation = stored.unwrap_or_else(|| Incarnation(runtime::entropy::bytes()));
+        if let Err(error) = self.links.store.adopt(incarnation).await {
             tracing::warn!(%error, "cannot store the incarnation");
             return;
         }
@@ -72,7 +70,7 @@ impl<A: Application> MembershipManager<A> {
         members.sort_by_key(|(_, node)| order(node));
         members.truncate(desired_voters(count));
         let voters: BTreeMap<NodeId, KeyServerNode> = members.into_iter().collect();
-        match self.raft.initialize(voters).await {
+        match self.links.raft.initialize(voters).await {
             Ok(()) => {
                 tracing::info!(%incarnation, key_servers = count, "formed the group of key servers");
             }

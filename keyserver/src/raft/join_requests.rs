@@ -4,19 +4,20 @@
 //! the new one is known from its own words.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use crate::raft_types::{Incarnation, KeyServerNode};
+use crate::shared::locked;
 
 /// How long a caller is remembered after its last word. It speaks about twice a second.
 const REMEMBERED: Duration = Duration::from_secs(10);
 /// How long a formed group is remembered that spoke to this key server. Its own primary does so all the time.
 const FORMED_REMEMBERED: Duration = Duration::from_secs(300);
-/// Most join_requests remembered; a group has at most eight key servers.
+/// Most requests remembered; a group has at most eight key servers.
 const MOST: usize = 16;
 
-/// Who asked to be taken in lately. JoinRequests are authenticated by the transport before.
+/// Who asked to be taken in lately. Requests are authenticated by the transport before.
 #[derive(Debug, Default)]
 pub(crate) struct JoinRequests {
     inner: Mutex<Inner>,
@@ -33,7 +34,7 @@ struct Inner {
 impl JoinRequests {
     /// `node` asked at `now`.
     pub(crate) fn note(&self, now: Instant, node: KeyServerNode) {
-        let mut inner = self.inner();
+        let mut inner = locked(&self.inner);
         inner.calls.retain(|_, (at, _)| fresh(now, *at));
         if inner.calls.len() < MOST || inner.calls.contains_key(&node.raft_address) {
             inner.calls.insert(node.raft_address, (now, node.name));
@@ -42,7 +43,7 @@ impl JoinRequests {
 
     /// Addresses and names of those that asked lately.
     pub(crate) fn recent(&self, now: Instant) -> Vec<(String, String)> {
-        let inner = self.inner();
+        let inner = locked(&self.inner);
         let recent = inner.calls.iter().filter(|(_, (at, _))| fresh(now, *at));
         recent
             .map(|(address, (_, name))| (address.clone(), name.clone()))
@@ -51,17 +52,13 @@ impl JoinRequests {
 
     /// A key server of a formed group asked who this one is.
     pub(crate) fn heard_formed(&self, now: Instant, incarnation: Incarnation) {
-        self.inner().formed = Some((now, incarnation));
+        locked(&self.inner).formed = Some((now, incarnation));
     }
 
     /// The formed group that spoke to this key server, if one did lately. One whose last volume was deleted does so no more.
     pub(crate) fn formed(&self, now: Instant) -> Option<Incarnation> {
-        let (at, incarnation) = self.inner().formed?;
+        let (at, incarnation) = locked(&self.inner).formed?;
         (now.saturating_duration_since(at) < FORMED_REMEMBERED).then_some(incarnation)
-    }
-
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

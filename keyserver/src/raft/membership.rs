@@ -4,7 +4,6 @@
 //! alone changes the membership, one step of [`super::plan`] at a time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -13,17 +12,15 @@ use openraft::async_runtime::WatchReceiver;
 use runtime::tell;
 use tokio::sync::{mpsc, watch};
 
-use super::join_requests::JoinRequests;
+use super::consensus::Links;
 use super::plan::{self, Obstacle, Step, View};
 use super::removal::{Removal, RemovalError};
 use super::role::Role;
 use super::roster::Roster;
 use super::state_machine::Application;
-use super::transport::{CallError, Hello, Introduction, Peers, Refusal};
+use super::transport::{CallError, Hello, Introduction, Refusal};
 use crate::messages;
-use crate::raft::state_machine::Raft;
-use crate::raft_types::{KeyServerNode, Membership, NodeId, SigningKeys, retired};
-use crate::storage::Store;
+use crate::raft_types::{KeyServerNode, Membership, NodeId, Retired, SigningKeys, retired};
 
 const ROUND: Duration = Duration::from_millis(500);
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -31,52 +28,26 @@ pub(super) const HELLO_TIMEOUT: Duration = Duration::from_millis(1000);
 const LAG: u64 = 100;
 
 pub(super) struct MembershipManager<A: Application> {
-    pub(super) raft: Raft<A>,
-    pub(super) store: Store,
-    pub(super) peers: Peers,
-    roster_source: watch::Receiver<Roster>,
+    pub(super) links: Links<A>,
     /// What the configuration says in this round.
     pub(super) roster: Roster,
     signing_keys: watch::Receiver<SigningKeys>,
-    voter_replacement: Duration,
-    role: watch::Receiver<Role>,
-    /// Last word about what this key server waits for; for status and readiness.
-    waiting: Arc<watch::Sender<Option<String>>>,
-    pub(super) join_requests: Arc<JoinRequests>,
     removals: mpsc::Receiver<Removal>,
     pending: VecDeque<Removal>,
     silent_since: BTreeMap<NodeId, Instant>,
 }
 
 impl<A: Application> MembershipManager<A> {
-    #[allow(
-        clippy::too_many_arguments,
-        reason = "called once, by name of each part"
-    )]
     pub(super) fn new(
-        raft: Raft<A>,
-        store: Store,
-        peers: Peers,
-        roster: watch::Receiver<Roster>,
+        links: Links<A>,
         signing_keys: watch::Receiver<SigningKeys>,
-        voter_replacement: Duration,
-        role: watch::Receiver<Role>,
-        waiting: Arc<watch::Sender<Option<String>>>,
-        join_requests: Arc<JoinRequests>,
         removals: mpsc::Receiver<Removal>,
     ) -> Self {
-        let now = roster.borrow().clone();
+        let roster = links.roster.borrow().clone();
         Self {
-            raft,
-            store,
-            peers,
-            roster_source: roster,
-            roster: now,
+            links,
+            roster,
             signing_keys,
-            voter_replacement,
-            role,
-            waiting,
-            join_requests,
             removals,
             pending: VecDeque::new(),
             silent_since: BTreeMap::new(),
@@ -86,8 +57,8 @@ impl<A: Application> MembershipManager<A> {
     /// Works until the consensus stops.
     pub(super) async fn run(mut self) {
         loop {
-            self.roster = self.roster_source.borrow().clone();
-            let more = match self.raft.is_initialized().await {
+            self.roster = self.links.roster.borrow().clone();
+            let more = match self.links.raft.is_initialized().await {
                 Err(_) => return,
                 Ok(false) => {
                     self.form().await;
@@ -107,7 +78,7 @@ impl<A: Application> MembershipManager<A> {
     /// One round of a formed group; whether the next one is due at once.
     async fn work(&mut self) -> bool {
         self.introduce(false);
-        let role = self.role.borrow().clone();
+        let role = self.links.role.borrow().clone();
         if matches!(role, Role::Primary { .. }) {
             self.say(None);
             return self.lead().await;
@@ -118,7 +89,7 @@ impl<A: Application> MembershipManager<A> {
         }
         if matches!(role, Role::Replica { primary: Some(_) }) {
             self.say(None);
-            self.peers.retain(&self.addresses(false));
+            self.links.peers.retain(&self.addresses(false));
         } else {
             self.explain().await;
         }
@@ -127,7 +98,7 @@ impl<A: Application> MembershipManager<A> {
 
     /// Lets others know who asks them; `newcomer` wants to be taken in.
     pub(super) fn introduce(&self, newcomer: bool) {
-        self.peers.introduce(Introduction {
+        self.links.peers.introduce(Introduction {
             node: self.roster.own.clone(),
             newcomer,
             signing_keys: self.signing_keys.borrow().clone(),
@@ -135,7 +106,7 @@ impl<A: Application> MembershipManager<A> {
     }
 
     pub(super) fn say(&self, what: Option<String>) {
-        self.waiting.send_if_modified(|current| {
+        self.links.waiting.send_if_modified(|current| {
             let differs = *current != what;
             if differs {
                 if let Some(what) = &what {
@@ -150,19 +121,16 @@ impl<A: Application> MembershipManager<A> {
     /// Consensus addresses of all others that are known, with those that ask to be taken in when
     /// `join_requests` says so.
     fn addresses(&self, join_requests: bool) -> BTreeSet<String> {
-        let (membership, _) = self.membership();
+        let membership = self.membership();
         let mut addresses = self.roster.addresses();
-        addresses.extend(
-            membership
-                .nodes()
-                .map(|(_, node)| node.raft_address.clone()),
-        );
+        let nodes = membership.nodes();
+        addresses.extend(nodes.map(|(_, node)| node.raft_address.clone()));
         if join_requests {
             let removed: BTreeSet<&str> = retired(&membership)
                 .map(|retired| retired.name.as_str())
                 .collect();
             // Who was removed is taken in again only when the configuration names it.
-            let recent = self.join_requests.recent(runtime::clock::now());
+            let recent = self.links.join_requests.recent(runtime::clock::now());
             addresses.extend(recent.into_iter().filter_map(|(address, name)| {
                 (self.roster.names(&name) || !removed.contains(name.as_str())).then_some(address)
             }));
@@ -171,16 +139,17 @@ impl<A: Application> MembershipManager<A> {
         addresses
     }
 
+    /// Asks who answers at `addresses`, and closes the connections to all others.
+    async fn ask(&self, addresses: &BTreeSet<String>) -> Vec<Result<Hello, CallError>> {
+        let peers = &self.links.peers;
+        peers.retain(addresses);
+        join_all(addresses.iter().map(|it| peers.hello(it, HELLO_TIMEOUT))).await
+    }
+
     /// Finds out why there is no primary.
     async fn explain(&self) {
         let addresses = self.addresses(false);
-        self.peers.retain(&addresses);
-        let answers = join_all(
-            addresses
-                .iter()
-                .map(|address| self.peers.hello(address, HELLO_TIMEOUT)),
-        )
-        .await;
+        let answers = self.ask(&addresses).await;
         let mut silent = Vec::new();
         for (address, answer) in addresses.iter().zip(answers) {
             match answer {
@@ -198,16 +167,10 @@ impl<A: Application> MembershipManager<A> {
 
     /// One round as leader; whether the next one is due at once.
     async fn lead(&mut self) -> bool {
-        let (membership, joint) = self.membership();
+        let membership = self.membership();
         let addresses = self.addresses(true);
-        self.peers.retain(&addresses);
-        let answers = join_all(
-            addresses
-                .iter()
-                .map(|address| self.peers.hello(address, HELLO_TIMEOUT)),
-        )
-        .await;
-        let own_incarnation = self.store.identity().incarnation;
+        let answers = self.ask(&addresses).await;
+        let own_incarnation = self.links.store.identity().incarnation;
         let mut answers: Vec<Hello> = answers
             .into_iter()
             .flatten()
@@ -215,13 +178,13 @@ impl<A: Application> MembershipManager<A> {
             .filter(|hello| self.may_take_part(&membership, hello))
             .collect();
         answers.push(Hello {
-            node_id: self.store.node_id(),
+            node_id: self.links.store.node_id(),
             node: self.roster.own.clone(),
             incarnation: own_incarnation,
             initialised: true,
             founder: self.roster.founder().to_owned(),
         });
-        let view = self.view(&membership, joint, answers);
+        let view = self.view(&membership, answers);
         if !self.pending.is_empty() {
             return self.remove(&view).await;
         }
@@ -236,10 +199,8 @@ impl<A: Application> MembershipManager<A> {
         let known = |(id, node): (&NodeId, &KeyServerNode)| {
             *id == hello.node_id || node.name == hello.node.name
         };
-        membership.nodes().any(known)
-            || self
-                .roster
-                .admits(&hello.node.name, &hello.node.raft_address)
+        let node = &hello.node;
+        membership.nodes().any(known) || self.roster.admits(&node.name, &node.raft_address)
     }
 
     /// One step of the removal that is asked for first; whether more is to be done.
@@ -268,15 +229,16 @@ impl<A: Application> MembershipManager<A> {
         !self.pending.is_empty()
     }
 
-    fn membership(&self) -> (Membership, bool) {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let membership = metrics.membership_config.membership().clone();
-        let joint = membership.get_joint_config().len() > 1;
-        (membership, joint)
+    fn membership(&self) -> Membership {
+        let metrics = self.links.raft.metrics();
+        metrics
+            .borrow_watched()
+            .membership_config
+            .membership()
+            .clone()
     }
 
-    fn view(&mut self, membership: &Membership, joint: bool, answers: Vec<Hello>) -> View {
+    fn view(&mut self, membership: &Membership, answers: Vec<Hello>) -> View {
         let now = runtime::clock::now();
         let answering: BTreeSet<NodeId> = answers.iter().map(|hello| hello.node_id).collect();
         self.silent_since.retain(|id, _| !answering.contains(id));
@@ -285,83 +247,54 @@ impl<A: Application> MembershipManager<A> {
                 self.silent_since.entry(*id).or_insert(now);
             }
         }
-        let own = self.store.node_id();
-        let mut caught_up: BTreeSet<NodeId> = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            let last = metrics.last_log_index.unwrap_or(0);
-            metrics
-                .replication
-                .iter()
-                .flatten()
-                .filter(|(_, matched)| {
-                    matched.is_some_and(|id| id.index().saturating_add(LAG) >= last)
-                })
-                .map(|(id, _)| *id)
-                .collect()
-        };
-        caught_up.insert(own);
+        let own = self.links.store.node_id();
+        let mut caught_up = BTreeSet::from([own]);
+        let metrics = self.links.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let last = metrics.last_log_index.unwrap_or(0);
+        for (id, matched) in metrics.replication.iter().flatten() {
+            if matched.is_some_and(|it| it.index().saturating_add(LAG) >= last) {
+                caught_up.insert(*id);
+            }
+        }
+        let nodes = membership.nodes().map(|(id, node)| (*id, node.clone()));
+        let silent = self.silent_since.iter();
+        let silent = silent.map(|(id, since)| (*id, now.duration_since(*since)));
         View {
             own,
             voters: membership.voter_ids().collect(),
-            nodes: membership
-                .nodes()
-                .map(|(id, node)| (*id, node.clone()))
-                .collect(),
-            joint,
+            nodes: nodes.collect(),
+            joint: membership.get_joint_config().len() > 1,
             answers,
             caught_up,
-            silent: self
-                .silent_since
-                .iter()
-                .map(|(id, since)| (*id, now.duration_since(*since)))
-                .collect(),
-            voter_replacement: self.voter_replacement,
+            silent: silent.collect(),
+            voter_replacement: self.links.timing.voter_replacement,
         }
     }
 
     /// Takes one step; whether it was committed.
     async fn take(&self, step: Step, view: &View) -> bool {
         tell!(&messages::COOPERATION_CHANGED, ?step);
+        let raft = &self.links.raft;
+        // Those that lose their vote stay as learners.
+        let change = |members| raft.change_membership(members, true);
         let result = match step {
             Step::FinishJoint => {
-                let goal = self.membership().0.get_joint_config().last().cloned();
-                self.raft
-                    .change_membership(
-                        ChangeMembers::ReplaceAllVoters(goal.unwrap_or_default()),
-                        true,
-                    )
-                    .await
+                let goal = self.membership().get_joint_config().last().cloned();
+                change(ChangeMembers::ReplaceAllVoters(goal.unwrap_or_default())).await
             }
-            Step::AddLearner(id, node) => self.raft.add_learner(id, node, false).await,
+            Step::AddLearner(id, node) => raft.add_learner(id, node, false).await,
             Step::Succeed { lost, successor } => {
                 let mut voters = view.voters.clone();
                 voters.remove(&lost);
                 voters.insert(successor);
-                self.raft
-                    .change_membership(ChangeMembers::ReplaceAllVoters(voters), false)
+                raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false)
                     .await
             }
-            Step::Remove(id) => {
-                self.raft
-                    .change_membership(ChangeMembers::RemoveNodes([id].into()), true)
-                    .await
-            }
-            Step::Voters(voters) => {
-                self.raft
-                    .change_membership(ChangeMembers::ReplaceAllVoters(voters), true)
-                    .await
-            }
-            Step::Describe(id, node) => {
-                self.raft
-                    .change_membership(ChangeMembers::SetNodes([(id, node)].into()), true)
-                    .await
-            }
-            Step::Retire(retired) => {
-                self.raft
-                    .change_membership(ChangeMembers::SetNodes(records(view, retired)), true)
-                    .await
-            }
+            Step::Remove(id) => change(ChangeMembers::RemoveNodes([id].into())).await,
+            Step::Voters(voters) => change(ChangeMembers::ReplaceAllVoters(voters)).await,
+            Step::Describe(id, node) => change(ChangeMembers::SetNodes([(id, node)].into())).await,
+            Step::Retire(retired) => change(ChangeMembers::SetNodes(records(view, retired))).await,
         };
         // Leadership may be lost in between; whoever leads next observes again.
         if let Err(error) = &result {
@@ -372,26 +305,12 @@ impl<A: Application> MembershipManager<A> {
 }
 
 /// The records of the nodes with the memory of removals in the leader's alone.
-fn records(
-    view: &View,
-    retired: Vec<crate::raft_types::Retired>,
-) -> BTreeMap<NodeId, KeyServerNode> {
-    let mut changed = BTreeMap::new();
-    for (id, node) in &view.nodes {
-        if *id != view.own && !node.retired.is_empty() {
-            let node = KeyServerNode {
-                retired: Vec::new(),
-                ..node.clone()
-            };
-            changed.insert(*id, node);
-        }
-    }
-    if let Some(own) = view.nodes.get(&view.own) {
-        let own = KeyServerNode {
-            retired,
-            ..own.clone()
-        };
-        changed.insert(view.own, own);
+fn records(view: &View, retired: Vec<Retired>) -> BTreeMap<NodeId, KeyServerNode> {
+    let mut changed = view.nodes.clone();
+    changed.retain(|id, node| *id == view.own || !node.retired.is_empty());
+    changed.values_mut().for_each(|node| node.retired.clear());
+    if let Some(own) = changed.get_mut(&view.own) {
+        own.retired = retired;
     }
     changed
 }

@@ -15,11 +15,10 @@ pub mod state_machine;
 mod succession;
 pub mod transport;
 
-pub use consensus::{Consensus, ConsensusError, Settings, Timing};
+pub use consensus::{Consensus, ConsensusError, Links, Settings, Timing};
 pub use foreign_peers::{ForeignPeer, ForeignPeers};
-pub use handover::Handover;
 pub use plan::{Obstacle, Step, View, desired_voters, next_step, removal_step};
-pub use proposal::{ProposeError, Proposer};
-pub use removal::{RemovalError, Remover};
+pub use proposal::ProposeError;
+pub use removal::RemovalError;
 pub use role::Role;
 pub use roster::{InitialMember, Roster};

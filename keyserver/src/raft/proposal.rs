@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 
+use super::consensus::Links;
 use super::state_machine::Application;
-use super::transport::{Answer, Applied, CallError, Lane, Peers, ProposalRefusal, Request};
-use crate::raft::state_machine::Raft;
-use crate::raft_types::{CommandOctets, KeyServerNode, NodeId};
+use super::transport::{Answer, Applied, CallError, Lane, ProposalRefusal, Request};
+use crate::raft_types::CommandOctets;
 
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -24,28 +23,8 @@ pub enum ProposeError {
     Unknown(String),
 }
 
-/// Gives commands to the leader, wherever it is.
-pub struct Proposer<A: Application> {
-    raft: Raft<A>,
-    peers: Peers,
-}
-
-impl<A: Application> Clone for Proposer<A> {
-    fn clone(&self) -> Self {
-        Self {
-            raft: self.raft.clone(),
-            peers: self.peers.clone(),
-        }
-    }
-}
-
-impl<A: Application> Proposer<A> {
-    /// A proposer of the node that runs `raft`.
-    pub fn new(raft: Raft<A>, peers: Peers) -> Self {
-        Self { raft, peers }
-    }
-
-    /// Proposes `command` and waits until it is committed and applied.
+impl<A: Application> Links<A> {
+    /// Gives `command` to the leader, wherever it is, and waits until it is committed and applied.
     /// Errors: [`ProposeError`]: either nothing happened, or the end is unknown.
     pub async fn propose(
         &self,
@@ -71,51 +50,44 @@ impl<A: Application> Proposer<A> {
         command: CommandOctets,
         left: Duration,
     ) -> Option<Result<Applied, ProposeError>> {
-        if !self.raft.is_leader() {
-            let (leader, node) = self.leader()?;
-            return self.forward(leader, &node, command, left).await;
+        let unknown = |why: &str| Err(ProposalRefusal::Unknown(why.to_owned()));
+        let result = if self.raft.is_leader() {
+            let written = tokio::time::timeout(left, self.write(command)).await;
+            written.unwrap_or_else(|_| unknown("no majority answered in time"))
+        } else {
+            let (leader, node) = self
+                .leader()
+                .filter(|(id, _)| *id != self.store.node_id())?;
+            let (address, request) = (&node.raft_address, Request::Propose(command));
+            match self
+                .peers
+                .call(address, Lane::Proposals, leader, request, left)
+                .await
+            {
+                Ok(Answer::Propose(result)) => result,
+                Ok(_) => unknown("the primary's answer is of another kind"),
+                Err(CallError::Unreachable(_) | CallError::Refused(_)) => return None,
+                Err(error) => unknown(&error.to_string()),
+            }
+        };
+        match result {
+            Ok(applied) => Some(Ok(applied)),
+            Err(ProposalRefusal::NotLeader) => None,
+            Err(ProposalRefusal::Unknown(why)) => Some(Err(ProposeError::Unknown(why))),
         }
-        match tokio::time::timeout(left, self.raft.client_write(command)).await {
-            Ok(Ok(written)) => Some(Ok(Applied {
+    }
+
+    /// Proposes `command` at this node, and waits however long it takes.
+    pub(super) async fn write(&self, command: CommandOctets) -> Result<Applied, ProposalRefusal> {
+        match self.raft.client_write(command).await {
+            Ok(written) => Ok(Applied {
                 index: written.log_id.index(),
                 outcome: written.data,
-            })),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => None,
-            Ok(Err(error)) => Some(Err(ProposeError::Unknown(error.to_string()))),
-            Err(_) => Some(Err(ProposeError::Unknown(
-                "no majority answered in time".to_owned(),
-            ))),
+            }),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+                Err(ProposalRefusal::NotLeader)
+            }
+            Err(error) => Err(ProposalRefusal::Unknown(error.to_string())),
         }
-    }
-
-    async fn forward(
-        &self,
-        leader: NodeId,
-        node: &KeyServerNode,
-        command: CommandOctets,
-        left: Duration,
-    ) -> Option<Result<Applied, ProposeError>> {
-        let request = Request::Propose(command);
-        let unknown = |why: String| Some(Err(ProposeError::Unknown(why)));
-        match self
-            .peers
-            .call(&node.raft_address, Lane::Proposals, leader, request, left)
-            .await
-        {
-            Ok(Answer::Propose(Ok(applied))) => Some(Ok(applied)),
-            Ok(Answer::Propose(Err(ProposalRefusal::Unknown(why)))) => unknown(why),
-            Ok(Answer::Propose(Err(ProposalRefusal::NotLeader)))
-            | Err(CallError::Unreachable(_) | CallError::Refused(_)) => None,
-            Ok(_) => unknown("the primary's answer is of another kind".to_owned()),
-            Err(error) => unknown(error.to_string()),
-        }
-    }
-
-    fn leader(&self) -> Option<(NodeId, KeyServerNode)> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let leader = metrics.current_leader?;
-        let node = metrics.membership_config.get_node(&leader)?.clone();
-        (leader != metrics.id).then_some((leader, node))
     }
 }

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
+
+use super::consensus::Links;
+use super::state_machine::Application;
 
 /// Longest a removal may take before its asker is told that the end is not known.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -13,7 +16,6 @@ pub enum RemovalError {
     /// Only the leader removes.
     #[error("this key server is not the primary")]
     NotPrimary,
-    /// The group has no key server of that name.
     #[error("there is no key server {0:?} in the group; the status shows the names of all")]
     Unknown(String),
     /// The leader cannot remove itself.
@@ -22,12 +24,6 @@ pub enum RemovalError {
     /// The remaining voters cannot commit it now.
     #[error("it is not done yet: {0}; ask again to go on with it")]
     Unfinished(String),
-}
-
-/// Asks the manager of this node to remove key servers; clones share the way.
-#[derive(Clone, Debug)]
-pub struct Remover {
-    sender: mpsc::Sender<Removal>,
 }
 
 /// One removal that is asked for.
@@ -39,25 +35,18 @@ pub(super) struct Removal {
     pub(super) reply: oneshot::Sender<Result<(), RemovalError>>,
 }
 
-impl Remover {
-    pub(super) fn channel() -> (Self, mpsc::Receiver<Removal>) {
-        let (sender, receiver) = mpsc::channel(16);
-        (Self { sender }, receiver)
-    }
-
+impl<A: Application> Links<A> {
     /// Takes the vote of the key server `name` away, removes it, and remembers that its data
-    /// directory is not taken in again.
-    pub async fn remove(&self, name: &str) -> Result<(), RemovalError> {
+    /// directory is not taken in again. Only the leader does.
+    pub async fn remove_peer(&self, name: &str) -> Result<(), RemovalError> {
         let (reply, answer) = oneshot::channel();
         let removal = Removal {
             name: name.to_owned(),
             begun: false,
             reply,
         };
-        self.sender
-            .send(removal)
-            .await
-            .map_err(|_| RemovalError::NotPrimary)?;
+        let sent = self.removals.send(removal).await;
+        sent.map_err(|_| RemovalError::NotPrimary)?;
         match tokio::time::timeout(PATIENCE, answer).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(RemovalError::NotPrimary),

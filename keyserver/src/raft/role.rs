@@ -11,8 +11,8 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ReadPolicy};
 use tokio::sync::watch;
 
+use super::consensus::Links;
 use super::state_machine::Application;
-use super::transport::Heard;
 use crate::messages;
 use crate::raft::state_machine::Raft;
 use crate::raft_types::KeyServerNode;
@@ -49,13 +49,9 @@ impl fmt::Display for Role {
     }
 }
 
-/// Follows the consensus and publishes the role until `roles` has no receiver or the node stops.
-pub(super) async fn watch_role<A: Application>(
-    raft: Raft<A>,
-    leader_heard: watch::Receiver<Option<Heard>>,
-    lease: Duration,
-    roles: watch::Sender<Role>,
-) {
+/// Follows the consensus and publishes the role until the node stops.
+pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Sender<Role>) {
+    let (raft, lease) = (&links.raft, links.timing.election_maximum);
     let mut metrics = raft.metrics();
     let mut confirmed: Option<(u64, u64)> = None;
     let mut recovered = false;
@@ -80,7 +76,7 @@ pub(super) async fn watch_role<A: Application>(
             let replica = Role::Replica { primary: None };
             roles.send_if_modified(|role| *role == Role::Joining && set(role, replica));
             if confirmed.is_none_or(|(of, _)| of != term) {
-                confirmed = confirm(&raft, lease).await.map(|index| (term, index));
+                confirmed = confirm(raft, lease).await.map(|index| (term, index));
             }
             // Proposals are refused by the consensus itself once the lease is over; this only decides
             // when to say so, and a busy host is not a lost majority.
@@ -100,9 +96,11 @@ pub(super) async fn watch_role<A: Application>(
                 recovered = raft.wait_for_recovery(Some(lease)).await.is_ok();
             }
             if recovered {
-                Role::Replica {
-                    primary: heard(&leader_heard, lease).then(|| leader(&raft)).flatten(),
-                }
+                let heard = links.heard.borrow().map(|heard| heard.at);
+                let lately =
+                    heard.is_some_and(|at| runtime::clock::now().duration_since(at) < lease * 2);
+                let primary = links.leader().filter(|_| lately).map(|(_, node)| node);
+                Role::Replica { primary }
             } else {
                 Role::Joining
             }
@@ -113,7 +111,6 @@ pub(super) async fn watch_role<A: Application>(
         tokio::select! {
             changed = metrics.changed() => if changed.is_err() { return; },
             () = tokio::time::sleep(lease / 4) => {}
-            () = roles.closed() => return,
         }
     }
 }
@@ -127,24 +124,9 @@ fn set(current: &mut Role, new: Role) -> bool {
     differs
 }
 
-fn heard(leader_heard: &watch::Receiver<Option<Heard>>, lease: Duration) -> bool {
-    leader_heard
-        .borrow()
-        .is_some_and(|heard| runtime::clock::now().duration_since(heard.at) < lease * 2)
-}
-
-fn leader<A: Application>(raft: &Raft<A>) -> Option<KeyServerNode> {
-    let metrics = raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let leader = metrics.current_leader?;
-    metrics.membership_config.get_node(&leader).cloned()
-}
-
 /// Proves leadership by a majority and waits until all that was committed is applied.
 async fn confirm<A: Application>(raft: &Raft<A>, lease: Duration) -> Option<u64> {
     let proof = raft.ensure_linearizable(ReadPolicy::ReadIndex);
-    match tokio::time::timeout(lease, proof).await {
-        Ok(Ok(read)) => Some(read.index()),
-        _ => None,
-    }
+    let read = tokio::time::timeout(lease, proof).await.ok()?.ok()?;
+    Some(read.index())
 }

@@ -36,7 +36,7 @@ pub enum ApplicationError {
 }
 
 /// What is replicated: commands in, outcomes out. The same on every key server.
-pub trait Application: Send + Sync + 'static {
+pub trait Application: Clone + Send + Sync + 'static {
     /// Applies the command committed at `index`.
     fn apply(
         &mut self,
@@ -125,13 +125,9 @@ impl<A: Application> RaftStateMachine<Types> for StateMachine<A> {
         meta: &SnapshotMeta,
         snapshot: SnapshotOctets,
     ) -> Result<(), io::Error> {
-        self.application
-            .restore(
-                meta.last_log_id.map_or(0, |id| id.index()),
-                snapshot.clone(),
-            )
-            .await
-            .map_err(io::Error::other)?;
+        let index = meta.last_log_id.map_or(0, |id| id.index());
+        let restored = self.application.restore(index, snapshot.clone()).await;
+        restored.map_err(io::Error::other)?;
         self.store.save_snapshot(meta, snapshot).await?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();

@@ -6,15 +6,11 @@
 use std::time::Duration;
 
 use keyserver_core::cooperation::{self, Succession, View};
-use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
-use tokio::sync::watch;
 
-use super::consensus::Timing;
+use super::consensus::Links;
 use super::state_machine::Application;
-use super::transport::Heard;
-use crate::raft::state_machine::Raft;
-use crate::raft_types::{KeyServerNode, Metrics};
+use crate::raft_types::{KeyServerNode, Metrics, answered_within, entries_behind};
 
 /// How many entries behind a key server may be that is asked to lead.
 const CAUGHT_UP: u64 = 10;
@@ -25,22 +21,17 @@ const START: u32 = 5;
 /// The key servers in the words of `keyserver-core`, as the leader whose `metrics` these are sees them. Those that it has not
 /// heard for `silence` are not caught up. Empty when it does not lead.
 pub(super) fn survey(metrics: &Metrics, silence: Duration) -> Vec<View> {
-    let (Some(replication), Some(heartbeats)) = (&metrics.replication, &metrics.heartbeat) else {
+    if metrics.replication.is_none() || metrics.heartbeat.is_none() {
         return Vec::new();
-    };
-    let last = metrics.last_log_index.unwrap_or(0);
+    }
     let membership = &metrics.membership_config;
-    let servers = membership.nodes().map(|(id, node)| {
-        let matched = replication.get(id).copied().flatten();
-        let heard = heartbeats.get(id).cloned().flatten();
-        View {
-            node: *id,
-            priority: node.priority,
-            address: tie_break(node),
-            voter: membership.voter_ids().any(|voter| voter == *id),
-            caught_up: matched.map_or(0, |it| it.index()).saturating_add(CAUGHT_UP) >= last
-                && heard.is_some_and(|at| at.elapsed() < silence),
-        }
+    let servers = membership.nodes().map(|(&id, node)| View {
+        node: id,
+        priority: node.priority,
+        address: tie_break(node),
+        voter: membership.voter_ids().any(|voter| voter == id),
+        caught_up: entries_behind(metrics, id) <= CAUGHT_UP
+            && answered_within(metrics, id, silence),
     });
     servers.collect()
 }
@@ -52,12 +43,8 @@ fn tie_break(node: &KeyServerNode) -> std::net::IpAddr {
 }
 
 /// Looks after each election that this node wins whether another one should lead. Works until the consensus stops.
-pub(super) async fn watch_elections<A: Application>(
-    raft: Raft<A>,
-    heard: watch::Receiver<Option<Heard>>,
-    timing: Timing,
-) {
-    let mut metrics = raft.metrics();
+pub(super) async fn watch_elections<A: Application>(links: Links<A>) {
+    let mut metrics = links.raft.metrics();
     let mut settled = None;
     loop {
         let (leads, term) = {
@@ -69,8 +56,7 @@ pub(super) async fn watch_elections<A: Application>(
         };
         if leads && settled != Some(term) {
             settled = Some(term);
-            let before = *heard.borrow();
-            settle(&raft, before, term, &timing).await;
+            settle(&links, term).await;
         }
         if metrics.changed().await.is_err() {
             return;
@@ -78,8 +64,11 @@ pub(super) async fn watch_elections<A: Application>(
     }
 }
 
-/// Keeps the leadership of `term` or hands it on. `before` is who led until then, as far as this process knows.
-async fn settle<A: Application>(raft: &Raft<A>, before: Option<Heard>, term: u64, timing: &Timing) {
+/// Keeps the leadership of `term` or hands it on.
+async fn settle<A: Application>(links: &Links<A>, term: u64) {
+    let Links { raft, timing, .. } = links;
+    // Who led until now, as far as this process knows.
+    let before = *links.heard.borrow();
     let elected = runtime::clock::now();
     let patience = match before {
         // Nobody is elected so soon after a word of the leader: it handed over, and chose whom.

@@ -29,7 +29,7 @@ fn patient(heartbeat: Duration, connection_lifetime: Duration) -> Timing {
 }
 
 fn term(cluster: &Cluster, at: usize) -> u64 {
-    let mut metrics = cluster.node(at).consensus.raft().metrics();
+    let mut metrics = cluster.node(at).consensus.links.raft.metrics();
     metrics.borrow_and_update().current_term
 }
 
@@ -38,7 +38,10 @@ fn term(cluster: &Cluster, at: usize) -> u64 {
 fn longest_silence(cluster: &Cluster, at: usize) -> Arc<AtomicU64> {
     const STEP: u64 = 200;
     let longest = Arc::new(AtomicU64::new(0));
-    let (noted, mut heard) = (longest.clone(), cluster.node(at).consensus.heard());
+    let (noted, mut heard) = (
+        longest.clone(),
+        cluster.node(at).consensus.links.heard.clone(),
+    );
     tokio::spawn(async move {
         let mut silence = 0;
         loop {
@@ -117,7 +120,7 @@ async fn no_connection_outlives_the_certificate_it_was_made_with_and_a_new_one_i
     }
     cluster.nodes[2] = Some(cluster.spawn_with(2, &files).await);
     assert_eq!(cluster.primary().await, 0);
-    let heard = cluster.node(2).consensus.heard();
+    let heard = cluster.node(2).consensus.links.heard.clone();
     let last = || heard.borrow().map(|heard| heard.at);
     let ended = timer.await.expect("no panic");
     let silent = || last().is_some_and(|at| runtime::clock::now() >= at + 6 * heartbeat);

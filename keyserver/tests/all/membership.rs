@@ -10,7 +10,7 @@ use openraft::async_runtime::WatchReceiver;
 
 /// Names of the voters, as key server `at` knows them.
 fn voters(cluster: &Cluster, at: usize) -> BTreeSet<String> {
-    let mut metrics = cluster.node(at).consensus.raft().metrics();
+    let mut metrics = cluster.node(at).consensus.links.raft.metrics();
     let metrics = metrics.borrow_and_update();
     let membership = metrics.membership_config.membership();
     membership
@@ -32,16 +32,16 @@ async fn voting<const N: usize>(cluster: &Cluster, at: usize, expected: [&str; N
 }
 
 fn term(cluster: &Cluster, at: usize) -> u64 {
-    let mut metrics = cluster.node(at).consensus.raft().metrics();
+    let mut metrics = cluster.node(at).consensus.links.raft.metrics();
     metrics.borrow_and_update().current_term
 }
 
 /// Asks key server `at` to remove `name`. On a busy machine no majority may answer it in time: it is asked again then.
 async fn removal(cluster: &Cluster, at: usize, name: &str) -> Result<(), RemovalError> {
-    let remover = cluster.node(at).consensus.remover();
+    let remover = cluster.node(at).consensus.links.clone();
     let deadline = runtime::clock::now() + PATIENCE;
     loop {
-        match remover.remove(name).await {
+        match remover.remove_peer(name).await {
             Err(RemovalError::Unfinished(why)) => {
                 assert!(runtime::clock::now() < deadline, "{name}: {why}");
             }
@@ -77,13 +77,13 @@ async fn key_servers_that_nobody_configured_are_refused_and_shown_until_they_are
     cluster.restart(1).await;
     cluster.restart(2).await;
     until("both are refused and shown", || {
-        let foreign_peers = cluster.node(0).consensus.foreign_peers();
+        let foreign_peers = cluster.node(0).consensus.links.foreign_peers.clone();
         let shown = foreign_peers.recent(runtime::clock::now());
         let unnamed = shown.iter().filter(|it| it.incarnation.is_none());
         (unnamed.count() == 2).then_some(())
     })
     .await;
-    let metrics = cluster.node(0).consensus.raft().metrics();
+    let metrics = cluster.node(0).consensus.links.raft.metrics();
     let taking_part = metrics.borrow_watched().membership_config.nodes().count();
     assert_eq!(taking_part, 1);
     name_all(&cluster);
@@ -139,9 +139,12 @@ async fn ordinal_0_without_its_volume_waits_while_the_others_are_down_and_says_s
     .await;
     // Long after it would have formed a group.
     tokio::time::sleep(Duration::from_secs(3)).await;
-    let store = cluster.node(0).consensus.store().clone();
+    let store = cluster.node(0).consensus.links.store.clone();
     assert_eq!(store.identity().incarnation, None);
-    assert_eq!(*cluster.node(0).consensus.role().borrow(), Role::Joining);
+    assert_eq!(
+        *cluster.node(0).consensus.links.role.borrow(),
+        Role::Joining
+    );
     drop(store);
     // One that was formed and is alone cannot lead either; with the second one all is as before.
     cluster.restart(1).await;
@@ -260,11 +263,11 @@ async fn of_two_key_servers_the_one_that_ends_hands_its_vote_to_the_other() {
     // acknowledge before anything is given to it.
     let leads = |index| {
         matches!(
-            *cluster.node(index).consensus.role().borrow(),
+            *cluster.node(index).consensus.links.role.borrow(),
             Role::Primary { .. }
         )
     };
-    let successor = cluster.node(1).consensus.successor();
+    let successor = cluster.node(1).consensus.links.clone();
     let deadline = runtime::clock::now() + PATIENCE;
     while successor.hand_over().await.is_none() && !leads(0) {
         assert!(runtime::clock::now() < deadline, "ks-0 does not take over");

@@ -75,7 +75,7 @@ async fn the_highest_priority_leads_after_each_of_twenty_cold_starts() {
         .await;
         for index in 0..3 {
             let node = cluster.node(index);
-            node.consensus.raft().shutdown().await.expect("stops");
+            node.consensus.links.raft.shutdown().await.expect("stops");
         }
     }
 }

@@ -37,7 +37,7 @@ async fn a_new_primary_takes_over_within_eight_seconds_and_loses_nothing() {
         let took = runtime::clock::now().duration_since(started);
         assert_ne!(first, second);
         for (_, node) in cluster.running() {
-            node.consensus.raft().shutdown().await.expect("stops");
+            node.consensus.links.raft.shutdown().await.expect("stops");
         }
         took
     })
@@ -66,16 +66,16 @@ async fn a_lost_volume_comes_back_as_a_new_node_in_the_place_of_the_old_one() {
     let mut cluster = Cluster::start(3).await;
     cluster.primary().await;
     fill(&cluster, 0, 0..10).await;
-    let lost = cluster.node(2).consensus.store().node_id();
+    let lost = cluster.node(2).consensus.links.store.node_id();
     cluster.kill(2).await;
     std::fs::remove_dir_all(cluster.directory(2)).expect("volume lost");
     fill(&cluster, 0, 10..12).await;
     cluster.restart(2).await;
-    let new = cluster.node(2).consensus.store().node_id();
+    let new = cluster.node(2).consensus.links.store.node_id();
     assert_ne!(new, lost);
     cluster.converged(&commands(0..12)).await;
     until("the new node votes and the old one is forgotten", || {
-        let voters: Vec<u64> = cluster.node(0).consensus.raft().voter_ids().collect();
+        let voters: Vec<u64> = cluster.node(0).consensus.links.raft.voter_ids().collect();
         (voters.len() == 3 && voters.contains(&new) && !voters.contains(&lost)).then_some(())
     })
     .await;
@@ -88,13 +88,13 @@ async fn the_first_key_server_with_a_lost_volume_does_not_form_a_second_group() 
     fill(&cluster, 0, 0..3).await;
     // Two are enough to commit; the third may not have heard of the group before.
     cluster.converged(&commands(0..3)).await;
-    let incarnation = cluster.node(1).consensus.store().identity().incarnation;
+    let incarnation = cluster.node(1).consensus.links.store.identity().incarnation;
     cluster.kill(0).await;
     std::fs::remove_dir_all(cluster.directory(0)).expect("volume lost");
     cluster.restart(0).await;
     cluster.converged(&commands(0..3)).await;
     assert_eq!(
-        cluster.node(0).consensus.store().identity().incarnation,
+        cluster.node(0).consensus.links.store.identity().incarnation,
         incarnation
     );
 }
@@ -104,7 +104,7 @@ async fn a_key_server_that_was_far_behind_gets_a_snapshot() {
     let mut cluster = Cluster::start(3).await;
     cluster.primary().await;
     cluster.kill(2).await;
-    let proposer = cluster.node(0).consensus.proposer();
+    let proposer = cluster.node(0).consensus.links.clone();
     for batch in 0..5 {
         let writes = (0..500).map(|number| {
             let command = format!("batch {batch} command {number}");
@@ -120,7 +120,7 @@ async fn a_key_server_that_was_far_behind_gets_a_snapshot() {
     cluster.converged(&expected).await;
     // The log alone cannot have brought it here. It takes the state over before it stores it.
     until("it has stored the snapshot", || {
-        let snapshot = cluster.node(2).consensus.store().snapshot();
+        let snapshot = cluster.node(2).consensus.links.store.snapshot();
         snapshot.expect("readable").map(drop)
     })
     .await;
@@ -134,11 +134,11 @@ async fn without_a_majority_nobody_is_primary_and_nothing_is_proposed() {
         cluster.kill(index).await;
     }
     until("the lone key server knows that it does not lead", || {
-        let role = cluster.node(primary).consensus.role().borrow().clone();
+        let role = cluster.node(primary).consensus.links.role.borrow().clone();
         (role == Role::Replica { primary: None }).then_some(())
     })
     .await;
-    let proposer = cluster.node(primary).consensus.proposer();
+    let proposer = cluster.node(primary).consensus.links.clone();
     let error = proposer
         .propose(
             CommandOctets::new(b"lonely".to_vec()),
@@ -165,9 +165,15 @@ async fn a_fourth_key_server_learns_and_takes_the_vote_of_one_that_stays_away() 
     fill(&cluster, 3, 0..5).await;
     cluster.converged(&commands(0..5)).await;
     let voters = |cluster: &Cluster| -> BTreeSet<u64> {
-        cluster.node(primary).consensus.raft().voter_ids().collect()
+        cluster
+            .node(primary)
+            .consensus
+            .links
+            .raft
+            .voter_ids()
+            .collect()
     };
-    let learner = cluster.node(3).consensus.store().node_id();
+    let learner = cluster.node(3).consensus.links.store.node_id();
     assert_eq!(voters(&cluster).len(), 3);
     assert!(!voters(&cluster).contains(&learner));
     let lost = (0..3)
@@ -196,9 +202,9 @@ async fn a_volume_that_was_rolled_back_is_not_believed_and_stops_nobody() {
     cluster.restart(2).await;
     fill(&cluster, 0, 5..10).await;
     cluster.converged(&commands(0..10)).await;
-    let replica = cluster.node(2).consensus.store().node_id();
+    let replica = cluster.node(2).consensus.links.store.node_id();
     until("the primary knows what the replica has", || {
-        let mut metrics = cluster.node(0).consensus.raft().metrics();
+        let mut metrics = cluster.node(0).consensus.links.raft.metrics();
         let metrics = metrics.borrow_and_update();
         let acknowledged = metrics.replication.as_ref()?.get(&replica)?.as_ref()?;
         (Some(acknowledged.index) == metrics.last_log_index).then_some(())
@@ -207,7 +213,7 @@ async fn a_volume_that_was_rolled_back_is_not_believed_and_stops_nobody() {
     cluster.kill(2).await;
     std::fs::write(&file, old).expect("rolled back");
     let term = |cluster: &Cluster| {
-        let mut metrics = cluster.node(0).consensus.raft().metrics();
+        let mut metrics = cluster.node(0).consensus.links.raft.metrics();
         metrics.borrow_and_update().current_term
     };
     let before = term(&cluster);
@@ -261,7 +267,8 @@ async fn a_node_of_another_incarnation_is_refused() {
     let own = cluster
         .node(0)
         .consensus
-        .store()
+        .links
+        .store
         .identity()
         .incarnation
         .expect("formed");

@@ -17,7 +17,7 @@ const SHORT: Timing = Timing {
 async fn leads(cluster: &Cluster, index: usize) {
     until("the highest priority leads", || {
         let node = cluster.nodes[index].as_ref()?;
-        matches!(*node.consensus.role().borrow(), Role::Primary { .. }).then_some(())
+        matches!(*node.consensus.links.role.borrow(), Role::Primary { .. }).then_some(())
     })
     .await;
 }
@@ -49,7 +49,7 @@ async fn after_each_loss_the_highest_priority_of_the_others_leads_and_the_lost_o
         leads(&cluster, next).await;
         cluster.restart(lost).await;
         until("it follows", || {
-            let role = cluster.node(lost).consensus.role().borrow().clone();
+            let role = cluster.node(lost).consensus.links.role.borrow().clone();
             matches!(role, Role::Replica { primary: Some(primary) } if primary.name == format!("ks-{next}"))
                 .then_some(())
         })

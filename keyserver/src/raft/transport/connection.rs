@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use socket2::{SockRef, TcpKeepalive};
@@ -16,7 +16,9 @@ use zeroize::Zeroizing;
 
 use super::frame::{self, Answer, Body, Frame, FrameError, Refusal, Request};
 use super::meter::Meter;
-use crate::raft_types::{Incarnation, NodeId};
+use crate::raft_types::NodeId;
+use crate::shared::locked;
+use crate::storage::Identity;
 
 /// How long a peer may leave requests without any answer before the connection is closed.
 const SILENCE: Duration = Duration::from_millis(1500);
@@ -61,6 +63,7 @@ pub(crate) struct Connection {
     shared: Arc<Shared>,
 }
 
+#[derive(Default)]
 struct Shared {
     waiting: Mutex<Waiting>,
     /// Since when at least one request waits and nothing came.
@@ -68,15 +71,8 @@ struct Shared {
     /// The peer wants another connection in the place of this one.
     renewal: Notify,
     closed: watch::Sender<Option<String>>,
-    next: AtomicU64,
-}
-
-/// The envelope of a request.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Envelope {
-    pub(crate) incarnation: Option<Incarnation>,
-    pub(crate) sender: NodeId,
-    pub(crate) target: NodeId,
+    /// How many requests were made. They are numbered from 1.
+    requests: AtomicU64,
 }
 
 impl Connection {
@@ -86,13 +82,7 @@ impl Connection {
         meter: Arc<Meter>,
     ) -> Self {
         let (queue, mut outgoing) = mpsc::channel::<Zeroizing<Vec<u8>>>(QUEUE);
-        let shared = Arc::new(Shared {
-            waiting: Mutex::default(),
-            silent_since: Mutex::default(),
-            renewal: Notify::new(),
-            closed: watch::Sender::new(None),
-            next: AtomicU64::new(1),
-        });
+        let shared = Arc::<Shared>::default();
         let (mut reader, mut writer) = tokio::io::split(stream);
         let ends = shared.clone();
         tokio::spawn(async move {
@@ -137,44 +127,34 @@ impl Connection {
     /// Sends a request and waits for its answer.
     pub(crate) async fn call(
         &self,
-        envelope: Envelope,
+        own: Identity,
+        target: NodeId,
         request: Request,
         timeout: Duration,
     ) -> Result<Answer, CallError> {
-        let id = self.shared.next.fetch_add(1, Ordering::Relaxed);
-        let frame = Frame {
-            incarnation: envelope.incarnation,
-            sender: envelope.sender,
-            target: envelope.target,
-            id,
-            body: Body::Request(Box::new(request)),
-        };
+        let id = self.shared.requests.fetch_add(1, Ordering::Relaxed) + 1;
+        let frame = Frame::new(own, target, id, Body::Request(Box::new(request)));
         let octets = frame::encode(&frame).map_err(|error| CallError::Closed(error.to_string()))?;
         let (sender, answer) = oneshot::channel();
-        self.shared.waiting().insert(id, sender);
+        locked(&self.shared.waiting).insert(id, sender);
         let _forget = Forget {
             shared: &self.shared,
             id,
         };
-        self.shared.silent().get_or_insert_with(runtime::clock::now);
+        locked(&self.shared.silent_since).get_or_insert_with(runtime::clock::now);
+        let closed = || CallError::Closed(self.shared.reason());
         let exchange = async {
-            self.queue
-                .send(octets)
+            self.queue.send(octets).await.map_err(|_| closed())?;
+            answer
                 .await
-                .map_err(|_| CallError::Closed(self.shared.reason()))?;
-            match answer.await {
-                Ok(Ok(answer)) => Ok(answer),
-                Ok(Err(refusal)) => Err(CallError::Refused(refusal)),
-                Err(_) => Err(CallError::Closed(self.shared.reason())),
-            }
+                .map_err(|_| closed())?
+                .map_err(CallError::Refused)
         };
-        match tokio::time::timeout(timeout, exchange).await {
-            Ok(result) => result,
-            Err(_) => {
-                self.shared.close_if_silent();
-                Err(CallError::TimedOut(timeout))
-            }
-        }
+        let answered = tokio::time::timeout(timeout, exchange).await;
+        answered.unwrap_or_else(|_| {
+            self.shared.close_if_silent();
+            Err(CallError::TimedOut(timeout))
+        })
     }
 }
 
@@ -191,8 +171,8 @@ async fn receive<R: AsyncRead + Unpin>(
         meter.received(length);
         match frame.body {
             Body::Answer(answer) => {
-                *shared.silent() = None;
-                if let Some(waiting) = shared.waiting().remove(&frame.id) {
+                *locked(&shared.silent_since) = None;
+                if let Some(waiting) = locked(&shared.waiting).remove(&frame.id) {
                     // A caller that gave up needs no answer.
                     drop(waiting.send(*answer));
                 }
@@ -205,16 +185,6 @@ async fn receive<R: AsyncRead + Unpin>(
 }
 
 impl Shared {
-    fn waiting(&self) -> std::sync::MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn silent(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
-        self.silent_since
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn reason(&self) -> String {
         self.closed.borrow().clone().unwrap_or_default()
     }
@@ -227,11 +197,11 @@ impl Shared {
             }
             first
         });
-        self.waiting().clear();
+        locked(&self.waiting).clear();
     }
 
     fn close_if_silent(&self) {
-        let since = *self.silent();
+        let since = *locked(&self.silent_since);
         if since.is_some_and(|since| runtime::clock::now().duration_since(since) >= SILENCE) {
             self.close("the peer stopped answering".to_owned());
         }
@@ -246,6 +216,6 @@ struct Forget<'a> {
 
 impl Drop for Forget<'_> {
     fn drop(&mut self) {
-        self.shared.waiting().remove(&self.id);
+        locked(&self.shared.waiting).remove(&self.id);
     }
 }

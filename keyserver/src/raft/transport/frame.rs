@@ -17,6 +17,7 @@ use crate::raft_types::{
     CommandOctets, Incarnation, KeyServerNode, NodeId, OutcomeOctets, SigningKeys, SnapshotMeta,
     Types, Vote,
 };
+use crate::storage::Identity;
 
 /// Version of this layout.
 pub(crate) const VERSION: u8 = 3;
@@ -40,6 +41,19 @@ pub(crate) struct Frame {
     /// Joins an answer to its request within one connection.
     pub(crate) id: u64,
     pub(crate) body: Body,
+}
+
+impl Frame {
+    /// A message of the node `own`.
+    pub(super) fn new(own: Identity, target: NodeId, id: u64, body: Body) -> Self {
+        Self {
+            incarnation: own.incarnation,
+            sender: own.node_id,
+            target,
+            id,
+            body,
+        }
+    }
 }
 
 /// A request or its answer, or word about the connection.
@@ -149,7 +163,6 @@ pub enum Refusal {
         "this key server was removed from the group; delete it, or empty its dataDirectory to let it join again"
     )]
     Removed,
-    /// Its consensus has stopped.
     #[error("its consensus has stopped: {0}")]
     Stopped(String),
     /// A snapshot chunk does not continue what came before.

@@ -148,15 +148,12 @@ async fn handshake<A: Application>(
 }
 
 async fn connection<A: Application>(
-    Proven {
-        stream,
-        peer,
-        mut tls,
-    }: Proven,
+    mut proven: Proven,
     service: Arc<Service<A>>,
     lifetime: Duration,
     guest: Guest,
 ) {
+    let (stream, peer, tls) = (proven.stream, proven.peer, &mut proven.tls);
     let certificate_ends = certificates::end_of_peer(stream.get_ref().1.peer_certificates());
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (answers, mut outgoing) = mpsc::channel::<Zeroizing<Vec<u8>>>(MOST_REQUESTS_PER_CONNECTION);
@@ -164,10 +161,8 @@ async fn connection<A: Application>(
     let mut requests = tokio::task::JoinSet::new();
     let reading = async {
         loop {
-            let read = frame::read(&mut reader, |octets| {
-                guest.places.hold(&guest.visit, octets)
-            })
-            .await;
+            let admits = |octets| guest.places.hold(&guest.visit, octets);
+            let read = frame::read(&mut reader, admits).await;
             guest.places.release(&guest.visit);
             let (frame, length) = match read {
                 Ok(read) => read,
@@ -182,14 +177,8 @@ async fn connection<A: Application>(
                 let _slot = slot;
                 let (id, sender) = (frame.id, frame.sender);
                 let answer = service.handle(frame, peer.ip()).await;
-                let identity = service.store.identity();
-                let frame = Frame {
-                    incarnation: identity.incarnation,
-                    sender: identity.node_id,
-                    target: sender,
-                    id,
-                    body: Body::Answer(Box::new(answer)),
-                };
+                let body = Body::Answer(Box::new(answer));
+                let frame = Frame::new(service.links.store.identity(), sender, id, body);
                 match frame::encode(&frame) {
                     Ok(octets) => {
                         service.count(sender, length, octets.len());
@@ -209,15 +198,8 @@ async fn connection<A: Application>(
         }
         None
     };
-    let over = end(lifetime, PATIENCE, certificate_ends, &mut tls, async {
-        let identity = service.store.identity();
-        let frame = Frame {
-            incarnation: identity.incarnation,
-            sender: identity.node_id,
-            target: ANYONE,
-            id: 0,
-            body: Body::Renew,
-        };
+    let over = end(lifetime, PATIENCE, certificate_ends, tls, async {
+        let frame = Frame::new(service.links.store.identity(), ANYONE, 0, Body::Renew);
         if let Ok(octets) = frame::encode(&frame) {
             // The connection may be gone; then there is another one already.
             drop(answers.send(octets).await);

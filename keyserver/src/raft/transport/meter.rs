@@ -1,42 +1,36 @@
 //! Counts what key servers say to each other.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use crate::shared::locked;
 
 /// Messages between this key server and another one, and their octets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Exchanged {
-    /// Messages to the other one.
     pub messages_sent: u64,
     pub messages_received: u64,
-    /// Octets of the messages to it.
     pub octets_sent: u64,
-    /// Octets of the messages from it.
     pub octets_received: u64,
 }
 
 /// Counts the messages of one peer.
 #[derive(Debug, Default)]
-pub(super) struct Meter {
-    messages_sent: AtomicU64,
-    messages_received: AtomicU64,
-    octets_sent: AtomicU64,
-    octets_received: AtomicU64,
-}
+pub(super) struct Meter(Mutex<Exchanged>);
 
 impl Meter {
     /// A message of so many octets went out.
     pub(super) fn sent(&self, octets: usize) {
-        self.messages_sent.fetch_add(1, Ordering::Relaxed);
-        self.octets_sent.fetch_add(octets as u64, Ordering::Relaxed);
+        let mut exchanged = locked(&self.0);
+        exchanged.messages_sent += 1;
+        exchanged.octets_sent += octets as u64;
     }
 
     /// A message of so many octets came in.
     pub(super) fn received(&self, octets: usize) {
-        self.messages_received.fetch_add(1, Ordering::Relaxed);
-        self.octets_received
-            .fetch_add(octets as u64, Ordering::Relaxed);
+        let mut exchanged = locked(&self.0);
+        exchanged.messages_received += 1;
+        exchanged.octets_received += octets as u64;
     }
 }
 
@@ -49,31 +43,15 @@ pub struct Meters {
 impl Meters {
     /// What was exchanged with the key server at `address` since this one started.
     pub fn exchanged(&self, address: &str) -> Exchanged {
-        let meters = self.meters();
-        let Some(meter) = meters.get(address) else {
-            return Exchanged::default();
-        };
-        Exchanged {
-            messages_sent: meter.messages_sent.load(Ordering::Relaxed),
-            messages_received: meter.messages_received.load(Ordering::Relaxed),
-            octets_sent: meter.octets_sent.load(Ordering::Relaxed),
-            octets_received: meter.octets_received.load(Ordering::Relaxed),
-        }
+        let meters = locked(&self.by_address);
+        let meter = meters.get(address);
+        meter.map(|meter| *locked(&meter.0)).unwrap_or_default()
     }
 
     /// What counts the messages of the key server at `address`.
     pub(super) fn of(&self, address: &str) -> Arc<Meter> {
-        let mut meters = self.meters();
-        if let Some(meter) = meters.get(address) {
-            return meter.clone();
-        }
+        let mut meters = locked(&self.by_address);
         meters.entry(address.to_owned()).or_default().clone()
-    }
-
-    fn meters(&self) -> MutexGuard<'_, HashMap<String, Arc<Meter>>> {
-        self.by_address
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -28,6 +28,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Makes a client for each peer.
+#[derive(Clone)]
 pub struct Network {
     peers: Peers,
     own: NodeId,
@@ -47,12 +48,10 @@ impl Network {
 
     fn client(&self, target: NodeId, node: &KeyServerNode, append: Lane) -> Client {
         Client {
-            peers: self.peers.clone(),
-            own: self.own,
+            network: self.clone(),
             target,
             node: node.clone(),
             append,
-            pre_vote_log: self.pre_vote_log.clone(),
         }
     }
 }
@@ -71,24 +70,23 @@ impl RaftNetworkFactory<Types> for Network {
 
 /// Speaks with one peer for openraft.
 pub struct Client {
-    peers: Peers,
-    own: NodeId,
+    network: Network,
     target: NodeId,
     node: KeyServerNode,
     append: Lane,
-    pre_vote_log: PreVoteLog,
 }
 
 impl Client {
     async fn call(
         &self,
+        action: RPCTypes,
         lane: Lane,
         request: Request,
         timeout: Duration,
-    ) -> Result<Answer, CallError> {
-        self.peers
-            .call(&self.node.raft_address, lane, self.target, request, timeout)
-            .await
+    ) -> Result<Answer, RPCError<Types>> {
+        let (peers, address) = (&self.network.peers, &self.node.raft_address);
+        let answer = peers.call(address, lane, self.target, request, timeout);
+        answer.await.map_err(|error| self.failed(action, error))
     }
 
     /// A peer without entries it acknowledged is treated as gone: believing it could undo a commit.
@@ -102,7 +100,7 @@ impl Client {
         match error {
             CallError::TimedOut(timeout) => RPCError::Timeout(Timeout {
                 action,
-                id: self.own,
+                id: self.network.own,
                 target: self.target,
                 timeout,
             }),
@@ -110,7 +108,9 @@ impl Client {
             // Nothing can be gained by asking again at once.
             CallError::Unreachable(_) => RPCError::Unreachable(Unreachable::new(&error)),
             CallError::Refused(ref refusal) => {
-                self.peers.say_refused(&self.node.raft_address, refusal);
+                self.network
+                    .peers
+                    .say_refused(&self.node.raft_address, refusal);
                 RPCError::Unreachable(Unreachable::new(&error))
             }
         }
@@ -130,27 +130,23 @@ impl RaftNetworkV2<Types> for Client {
             Lane::Control | Lane::Snapshot | Lane::Proposals => option.soft_ttl(),
         };
         let (vote, previous) = (rpc.vote, rpc.prev_log_id.map(|id| id.index()));
-        let last = rpc
-            .entries
-            .last()
-            .map(|entry| entry.log_id.index())
-            .or(previous);
-        match self.call(self.append, Request::Append(rpc), timeout).await {
-            Ok(Answer::Append(answer)) => {
-                let (held, lacks) = match &answer {
-                    AppendEntriesResponse::Success => (last, None),
-                    AppendEntriesResponse::PartialSuccess(id) => (id.map(|id| id.index()), None),
-                    AppendEntriesResponse::Conflict => (None, previous),
-                    AppendEntriesResponse::HigherVote(_) => (None, None),
-                };
-                if self.peers.lost_acknowledged(self.target, vote, held, lacks) {
-                    return Err(self.rolled_back());
-                }
-                Ok(answer)
-            }
-            Ok(_) => Err(self.failed(RPCTypes::AppendEntries, unexpected())),
-            Err(error) => Err(self.failed(RPCTypes::AppendEntries, error)),
+        let last = rpc.entries.last().map(|entry| entry.log_id.index());
+        let request = Request::Append(rpc);
+        let answer = self.call(RPCTypes::AppendEntries, self.append, request, timeout);
+        let Answer::Append(answer) = answer.await? else {
+            return Err(of_another_kind());
+        };
+        let (held, lacks) = match &answer {
+            AppendEntriesResponse::Success => (last.or(previous), None),
+            AppendEntriesResponse::PartialSuccess(id) => (id.map(|id| id.index()), None),
+            AppendEntriesResponse::Conflict => (None, previous),
+            AppendEntriesResponse::HigherVote(_) => (None, None),
+        };
+        let peers = &self.network.peers;
+        if peers.lost_acknowledged(self.target, vote, held, lacks) {
+            return Err(self.rolled_back());
         }
+        Ok(answer)
     }
 
     async fn vote(
@@ -159,15 +155,13 @@ impl RaftNetworkV2<Types> for Client {
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         if !rpc.leadership_transfer {
-            self.pre_vote_log.elects(rpc.vote.leader_id.term);
+            self.network.pre_vote_log.elects(rpc.vote.leader_id.term);
         }
-        match self
-            .call(Lane::Control, Request::Vote(rpc), option.soft_ttl())
-            .await
-        {
-            Ok(Answer::Vote(answer)) => Ok(answer),
-            Ok(_) => Err(self.failed(RPCTypes::Vote, unexpected())),
-            Err(error) => Err(self.failed(RPCTypes::Vote, error)),
+        let (request, timeout) = (Request::Vote(rpc), option.soft_ttl());
+        let answer = self.call(RPCTypes::Vote, Lane::Control, request, timeout);
+        match answer.await? {
+            Answer::Vote(answer) => Ok(answer),
+            _ => Err(of_another_kind()),
         }
     }
 
@@ -176,19 +170,15 @@ impl RaftNetworkV2<Types> for Client {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.pre_vote_log.asks(self.target, &self.node);
-        match self
-            .call(Lane::Control, Request::PreVote(rpc), option.soft_ttl())
-            .await
-        {
-            Ok(Answer::PreVote(answer)) => {
-                self.pre_vote_log
-                    .answered(&self.node.name, answer.vote_granted);
-                Ok(answer)
-            }
-            Ok(_) => Err(self.failed(RPCTypes::Vote, unexpected())),
-            Err(error) => Err(self.failed(RPCTypes::Vote, error)),
-        }
+        let log = &self.network.pre_vote_log;
+        log.asks(self.target, &self.node);
+        let (request, timeout) = (Request::PreVote(rpc), option.soft_ttl());
+        let answer = self.call(RPCTypes::Vote, Lane::Control, request, timeout);
+        let Answer::PreVote(answer) = answer.await? else {
+            return Err(of_another_kind());
+        };
+        log.answered(&self.node.name, answer.vote_granted);
+        Ok(answer)
     }
 
     async fn full_snapshot(
@@ -213,18 +203,12 @@ impl RaftNetworkV2<Types> for Client {
                     data: CommandOctets::new(octets.get(offset..end).unwrap_or_default().to_vec()),
                     last,
                 };
-                match self
-                    .call(Lane::Snapshot, Request::Snapshot(chunk), CHUNK_TIMEOUT)
-                    .await
-                {
-                    Ok(Answer::Snapshot(Some(answer))) if last => return Ok(answer),
-                    Ok(Answer::Snapshot(None)) if !last => offset = end,
-                    Ok(_) => {
-                        return Err(self.failed(RPCTypes::InstallSnapshot, unexpected()).into());
-                    }
-                    Err(error) => {
-                        return Err(self.failed(RPCTypes::InstallSnapshot, error).into());
-                    }
+                let (action, request) = (RPCTypes::InstallSnapshot, Request::Snapshot(chunk));
+                let answer = self.call(action, Lane::Snapshot, request, CHUNK_TIMEOUT);
+                match answer.await? {
+                    Answer::Snapshot(Some(answer)) if last => return Ok(answer),
+                    Answer::Snapshot(None) if !last => offset = end,
+                    _ => return Err(of_another_kind().into()),
                 }
             }
         };
@@ -239,17 +223,15 @@ impl RaftNetworkV2<Types> for Client {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
-        match self
-            .call(
-                Lane::Control,
-                Request::TransferLeader(request),
-                option.soft_ttl(),
-            )
-            .await
-        {
-            Ok(Answer::TransferLeader(answer)) => Ok(answer),
-            Ok(_) => Err(self.failed(RPCTypes::TransferLeader, unexpected())),
-            Err(error) => Err(self.failed(RPCTypes::TransferLeader, error)),
+        let (request, timeout) = (Request::TransferLeader(request), option.soft_ttl());
+        let answer = self.call(RPCTypes::TransferLeader, Lane::Control, request, timeout);
+        match answer.await? {
+            Answer::TransferLeader(answer) => Ok(answer),
+            _ => Err(of_another_kind()),
         }
     }
+}
+
+fn of_another_kind() -> RPCError<Types> {
+    RPCError::Network(NetworkError::new(&unexpected()))
 }

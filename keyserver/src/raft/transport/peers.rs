@@ -3,7 +3,7 @@
 //! Kinds are separate so that neither a snapshot nor a burst of log entries delays a heartbeat.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
@@ -11,7 +11,7 @@ use runtime::tell;
 use rustls::ClientConfig;
 use tokio::sync::watch;
 
-use super::connection::{CallError, Envelope};
+use super::connection::CallError;
 use super::frame::{ANYONE, Answer, Hello, Introduction, Refusal, Request};
 use super::meter::Meters;
 use super::persistent_connection::{PersistentConnection, State};
@@ -19,6 +19,7 @@ use super::resolver::Resolver;
 use super::sightings::Sightings;
 use crate::messages;
 use crate::raft_types::{NodeId, Vote};
+use crate::shared::locked;
 use crate::storage::Store;
 
 /// Kind of traffic with a connection of its own.
@@ -34,9 +35,7 @@ pub(crate) enum Lane {
 
 /// All connections this key server makes; clones share them.
 #[derive(Clone)]
-pub struct Peers {
-    shared: Arc<Shared>,
-}
+pub struct Peers(Arc<Shared>);
 
 struct Shared {
     store: Store,
@@ -58,48 +57,38 @@ impl Peers {
     /// Connections that speak for `store` and prove themselves with what `tls` holds when they are
     /// made. `renewed` counts those that took the place of one that still worked.
     pub fn new(store: Store, tls: watch::Receiver<Arc<ClientConfig>>, renewed: Counter) -> Self {
-        Self {
-            shared: Arc::new(Shared {
-                store,
-                tls,
-                renewed,
-                meters: Meters::default(),
-                sightings: Sightings::default(),
-                introduction: Mutex::default(),
-                refusals: Mutex::default(),
-                links: Mutex::default(),
-                acknowledged: Mutex::default(),
-            }),
-        }
+        Self(Arc::new(Shared {
+            store,
+            tls,
+            renewed,
+            meters: Meters::default(),
+            sightings: Sightings::default(),
+            introduction: Mutex::default(),
+            refusals: Mutex::default(),
+            links: Mutex::default(),
+            acknowledged: Mutex::default(),
+        }))
     }
 
     /// Counts what is said to and by each peer.
     pub fn meters(&self) -> Meters {
-        self.shared.meters.clone()
+        self.0.meters.clone()
     }
 
     /// Where peers spoke from.
     pub(super) fn sightings(&self) -> Sightings {
-        self.shared.sightings.clone()
+        self.0.sightings.clone()
     }
 
     /// Tells this about this key server to every peer that is asked who it is.
     pub fn introduce(&self, introduction: Introduction) {
-        *self
-            .shared
-            .introduction
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(introduction);
+        *locked(&self.0.introduction) = Some(introduction);
     }
 
     /// Logs why `address` refuses to work with this key server, once for each reason.
     pub(crate) fn say_refused(&self, address: &str, refusal: &Refusal) {
         let words = refusal.to_string();
-        let mut said = self
-            .shared
-            .refusals
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut said = locked(&self.0.refusals);
         if said.get(address) != Some(&words) {
             tell!(&messages::REFUSED_BY_PEER, peer = address, %refusal);
             said.insert(address.to_owned(), words);
@@ -108,17 +97,10 @@ impl Peers {
 
     /// Asks who answers at `address`.
     pub async fn hello(&self, address: &str, timeout: Duration) -> Result<Hello, CallError> {
-        let introduction = self
-            .shared
-            .introduction
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let introduction = locked(&self.0.introduction).clone();
         let request = Request::Hello(introduction.map(Box::new));
-        match self
-            .call(address, Lane::Control, ANYONE, request, timeout)
-            .await?
-        {
+        let answer = self.call(address, Lane::Control, ANYONE, request, timeout);
+        match answer.await? {
             Answer::Hello(hello) => Ok(hello),
             _ => Err(unexpected()),
         }
@@ -126,13 +108,8 @@ impl Peers {
 
     /// Closes the connections to every address that is not among `addresses`.
     pub fn retain(&self, addresses: &BTreeSet<String>) {
-        self.shared
-            .refusals
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .retain(|address, _| addresses.contains(address));
-        self.links()
-            .retain(|(address, _), _| addresses.contains(address));
+        locked(&self.0.refusals).retain(|address, _| addresses.contains(address));
+        locked(&self.0.links).retain(|(address, _), _| addresses.contains(address));
     }
 
     pub fn close(&self) {
@@ -151,24 +128,19 @@ impl Peers {
         let mut state = self.link(address, lane);
         // A first connection may still be under way; a failed one is reported at once.
         let connected = state.wait_for(|state| !matches!(state, State::Connecting));
-        let state = match tokio::time::timeout(timeout, connected).await {
-            Ok(Ok(state)) => state.clone(),
-            Ok(Err(_)) => State::Down("closed".to_owned()),
-            Err(_) => State::Down("still connecting".to_owned()),
+        let connection = match tokio::time::timeout(timeout, connected).await {
+            Ok(Ok(state)) => match &*state {
+                State::Up(connection) => Ok(connection.clone()),
+                State::Down(why) => Err(why.clone()),
+                State::Connecting => Err("still connecting".to_owned()),
+            },
+            Ok(Err(_)) => Err("closed".to_owned()),
+            Err(_) => Err("still connecting".to_owned()),
         };
-        let connection = match state {
-            State::Up(connection) => connection,
-            State::Down(why) => return Err(CallError::Unreachable(why)),
-            State::Connecting => return Err(CallError::Unreachable("still connecting".to_owned())),
-        };
-        let identity = self.shared.store.identity();
-        let envelope = Envelope {
-            incarnation: identity.incarnation,
-            sender: identity.node_id,
-            target,
-        };
+        let connection = connection.map_err(CallError::Unreachable)?;
+        let own = self.0.store.identity();
         let left = timeout.saturating_sub(runtime::clock::now().duration_since(started));
-        connection.call(envelope, request, left).await
+        connection.call(own, target, request, left).await
     }
 
     /// Notes what `target` answered under `vote`: that it holds the log through `held`, or that it
@@ -181,11 +153,7 @@ impl Peers {
         held: Option<u64>,
         lacks: Option<u64>,
     ) -> bool {
-        let mut acknowledged = self
-            .shared
-            .acknowledged
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut acknowledged = locked(&self.0.acknowledged);
         let known = acknowledged.entry(target).or_insert((vote, 0));
         if known.0 != vote {
             *known = (vote, 0);
@@ -195,21 +163,14 @@ impl Peers {
     }
 
     fn link(&self, address: &str, lane: Lane) -> watch::Receiver<State> {
-        let mut links = self.links();
+        let mut links = locked(&self.0.links);
         let link = links.entry((address.to_owned(), lane)).or_insert_with(|| {
             let resolver = Resolver::new(address, self.sightings());
-            let (tls, renewed) = (self.shared.tls.clone(), self.shared.renewed.clone());
-            let meter = self.shared.meters.of(address);
+            let (tls, renewed) = (self.0.tls.clone(), self.0.renewed.clone());
+            let meter = self.0.meters.of(address);
             PersistentConnection::start(address, lane, resolver, tls, renewed, meter)
         });
-        link.state()
-    }
-
-    fn links(&self) -> std::sync::MutexGuard<'_, HashMap<(String, Lane), PersistentConnection>> {
-        self.shared
-            .links
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        link.state.clone()
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) enum State {
 
 /// The connection for one kind of traffic with one peer. It ends when dropped.
 pub(super) struct PersistentConnection {
-    state: watch::Receiver<State>,
+    pub(super) state: watch::Receiver<State>,
     keeper: JoinHandle<()>,
 }
 
@@ -74,11 +74,6 @@ impl PersistentConnection {
             state,
             keeper: tokio::spawn(keeper.run()),
         }
-    }
-
-    /// The state, as it changes.
-    pub(super) fn state(&self) -> watch::Receiver<State> {
-        self.state.clone()
     }
 }
 
@@ -164,16 +159,24 @@ impl Keeper {
 
     /// Connects to one of the addresses the name has now: pods keep their names and change their addresses.
     async fn connect(&mut self) -> Result<Proven, String> {
-        let connector = TlsConnector::from(self.tls.borrow_and_update().clone());
-        let attempt = connect(&self.address, &mut self.resolver, &connector, &self.meter);
-        match tokio::time::timeout(CONNECT_TIMEOUT, attempt).await {
-            Ok(Ok(proven)) => Ok(proven),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!(
-                "no connection within {} ms",
-                CONNECT_TIMEOUT.as_millis()
-            )),
+        let limit = CONNECT_TIMEOUT.as_millis();
+        match tokio::time::timeout(CONNECT_TIMEOUT, self.handshake()).await {
+            Ok(result) => result.map_err(|error| error.to_string()),
+            Err(_) => Err(format!("no connection within {limit} ms")),
         }
+    }
+
+    /// The certificate must be for the name in the address.
+    async fn handshake(&mut self) -> std::io::Result<Proven> {
+        let connector = TlsConnector::from(self.tls.borrow_and_update().clone());
+        let host = certificates::host_of(&self.address).to_owned();
+        let name = ServerName::try_from(host).map_err(std::io::Error::other)?;
+        let stream = reach(&self.resolver.addresses().await?).await?;
+        prepare(&stream);
+        let stream = connector.connect(name, stream).await?;
+        let ends = certificates::end_of_peer(stream.get_ref().1.peer_certificates());
+        let connection = Arc::new(Connection::start(stream, self.meter.clone()));
+        Ok(Proven { connection, ends })
     }
 
     /// Half fixed, half random, so that key servers that start together do not stay in step.
@@ -214,28 +217,4 @@ pub(super) async fn changed<T>(credentials: &mut watch::Receiver<T>) {
         // Nobody can replace them any more.
         std::future::pending().await
     }
-}
-
-/// The certificate must be for the name in `address`.
-async fn connect(
-    address: &str,
-    resolver: &mut Resolver,
-    connector: &TlsConnector,
-    meter: &Arc<Meter>,
-) -> std::io::Result<Proven> {
-    let host = address
-        .rsplit_once(':')
-        .map_or(address, |(host, _)| host)
-        .trim_start_matches('[')
-        .trim_end_matches(']');
-    let name = ServerName::try_from(host.to_owned()).map_err(std::io::Error::other)?;
-    let addresses = resolver.addresses().await?;
-    let stream = reach(&addresses).await?;
-    prepare(&stream);
-    let stream = connector.connect(name, stream).await?;
-    let ends = certificates::end_of_peer(stream.get_ref().1.peer_certificates());
-    Ok(Proven {
-        connection: Arc::new(Connection::start(stream, meter.clone())),
-        ends,
-    })
 }

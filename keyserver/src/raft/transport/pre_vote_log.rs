@@ -5,7 +5,7 @@
 //! election follows.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use runtime::tell;
@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use crate::messages;
 use crate::raft_types::{KeyServerNode, NodeId};
+use crate::shared::locked;
 
 /// A sign of life from the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +38,7 @@ struct Round {
 }
 
 impl PreVoteLog {
-    /// An pre_vote_log about the primary that `heard` tells of.
+    /// A log about the primary that `heard` tells of.
     pub(super) fn new(heard: watch::Receiver<Option<Heard>>) -> Self {
         Self {
             heard,
@@ -51,7 +52,7 @@ impl PreVoteLog {
         let Some(silence) = *self.heard.borrow() else {
             return;
         };
-        let mut round = self.round();
+        let mut round = locked(&self.round);
         let round = match &mut *round {
             Some(round) if round.silence == silence => round,
             other => other.insert(Round {
@@ -78,7 +79,7 @@ impl PreVoteLog {
 
     /// The key server `name` answered; `votes` says whether it would vote for another primary.
     pub(super) fn answered(&self, name: &str, votes: bool) {
-        if let Some(round) = &mut *self.round()
+        if let Some(round) = &mut *locked(&self.round)
             && let Some(answer) = round.asked.get_mut(name)
         {
             *answer = Some(votes);
@@ -87,7 +88,7 @@ impl PreVoteLog {
 
     /// An election follows. It is told of once for each silence.
     pub(super) fn elects(&self, term: u64) {
-        let mut round = self.round();
+        let mut round = locked(&self.round);
         let Some(round) = round.as_mut().filter(|round| !round.elects) else {
             return;
         };
@@ -104,10 +105,6 @@ impl PreVoteLog {
             no_answer = named(None),
             hear_nothing_either = named(Some(true)),
         );
-    }
-
-    fn round(&self) -> MutexGuard<'_, Option<Round>> {
-        self.round.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -69,20 +69,14 @@ impl Resolver {
         });
         let result = task.await;
         self.under_way = None;
-        let refuse = |what: String| {
-            io::Error::new(
-                io::ErrorKind::NotFound,
-                format!("the name in {} cannot be looked up: {what}", self.address),
-            )
+        let what = match result {
+            Ok(Ok(addresses)) if !addresses.is_empty() => return Ok(addresses),
+            Ok(Ok(_)) => "it has no address".to_owned(),
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
         };
-        match result {
-            Ok(Ok(addresses)) if addresses.is_empty() => {
-                Err(refuse("it has no address".to_owned()))
-            }
-            Ok(Ok(addresses)) => Ok(addresses),
-            Ok(Err(error)) => Err(refuse(error.to_string())),
-            Err(error) => Err(refuse(error.to_string())),
-        }
+        let why = format!("the name in {} cannot be looked up: {what}", self.address);
+        Err(io::Error::new(io::ErrorKind::NotFound, why))
     }
 }
 

@@ -2,10 +2,9 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Mutex;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::AppendEntriesResponse;
 use prometheus_client::metrics::counter::Counter;
 use runtime::seldom::Seldom;
@@ -14,44 +13,27 @@ use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 use super::frame::{
-    ANYONE, Answer, Applied, Body, Frame, Hello, Introduction, ProposalRefusal, Refusal, Request,
-    SnapshotChunk,
+    ANYONE, Answer, Body, Frame, Hello, Introduction, Refusal, Request, SnapshotChunk,
 };
-use super::meter::Meters;
-use super::peers::Peers;
 use super::pre_vote_log::Heard;
-use super::sightings::Sightings;
 use crate::messages;
-use crate::raft::foreign_peers::{ForeignPeer, ForeignPeers};
-use crate::raft::join_requests::JoinRequests;
-use crate::raft::roster::Roster;
+use crate::raft::Links;
+use crate::raft::foreign_peers::ForeignPeer;
 use crate::raft::state_machine::Application;
-use crate::raft::state_machine::Raft;
 use crate::raft_types::{Incarnation, NodeId, Snapshot, SnapshotOctets, retired};
-use crate::storage::Store;
+use crate::shared::locked;
 
 const LONGEST_SNAPSHOT: usize = 1 << 30;
 
 /// What incoming requests are handled with.
 pub struct Service<A: Application> {
-    /// The consensus of this node.
-    pub raft: Raft<A>,
-    /// Its store, for node identity and incarnation.
-    pub store: Store,
-    /// What its configuration says, as it changes.
-    roster: watch::Receiver<Roster>,
+    pub(super) links: Links<A>,
     /// When the leader was last heard.
     heard: watch::Sender<Option<Heard>>,
-    /// Who asked to be taken in.
-    join_requests: Arc<JoinRequests>,
-    /// Who was refused because it belongs to another formation, or because nobody configured it.
-    foreign_peers: Arc<ForeignPeers>,
     /// Connections and messages that were refused because they are not of a key server of this group.
     pub(super) refused: Counter,
     /// Lines in the log about refused connections.
     pub(super) refusals: Seldom,
-    meters: Meters,
-    sightings: Sightings,
     transfers: Mutex<HashMap<NodeId, Transfer>>,
 }
 
@@ -62,98 +44,59 @@ struct Transfer {
 }
 
 impl<A: Application> Service<A> {
-    /// A service for `raft` that says about itself what `roster` holds, tells `heard` of the leader and counts whom it
-    /// refuses. It shares with `peers` what is counted of each and where they are.
-    pub fn new(
-        raft: Raft<A>,
-        store: Store,
-        roster: watch::Receiver<Roster>,
+    /// A service that tells `heard` of the leader and counts whom it refuses.
+    pub(crate) fn new(
+        links: Links<A>,
         heard: watch::Sender<Option<Heard>>,
         refused: Counter,
-        peers: &Peers,
     ) -> Self {
         Self {
-            raft,
-            store,
-            roster,
+            links,
             heard,
-            join_requests: Arc::default(),
-            foreign_peers: Arc::default(),
             refused,
             refusals: Seldom::default(),
-            meters: peers.meters(),
-            sightings: peers.sightings(),
             transfers: Mutex::default(),
         }
     }
 
-    /// Who asked to be taken in lately.
-    pub(crate) fn join_requests(&self) -> Arc<JoinRequests> {
-        self.join_requests.clone()
-    }
-
-    /// Who was refused lately because it belongs to another formation, or because nobody configured it.
-    pub(crate) fn foreign_peers(&self) -> Arc<ForeignPeers> {
-        self.foreign_peers.clone()
-    }
-
-    /// Remembers a key server that belongs to the formation `theirs`, if it says who it is.
-    fn note_stranger(&self, own: Incarnation, theirs: Incarnation, request: Request) {
-        self.refused.inc();
-        let Request::Hello(Some(introduction)) = request else {
-            return;
-        };
-        let Introduction {
-            node, signing_keys, ..
-        } = *introduction;
-        let (name, address) = (node.name.clone(), node.raft_address.clone());
+    /// Remembers a key server that is refused, and the other formation that it belongs to. Whether that is news.
+    fn note_stranger(&self, stranger: &Introduction, incarnation: Option<Incarnation>) -> bool {
         let foreign_peer = ForeignPeer {
-            name: node.name,
-            address: node.raft_address,
-            incarnation: Some(theirs),
-            signing_keys,
+            name: stranger.node.name.clone(),
+            address: stranger.node.raft_address.clone(),
+            incarnation,
+            signing_keys: stranger.signing_keys.clone(),
         };
-        if self.foreign_peers.note(runtime::clock::now(), foreign_peer) {
-            tell!(&messages::PEER_FOREIGN, %own, %theirs, peer = name, address);
-        }
+        self.links
+            .foreign_peers
+            .note(runtime::clock::now(), foreign_peer)
     }
 
     /// Remembers a key server that wants to be taken in, if it may be.
     fn receive(&self, newcomer: Introduction) {
-        let (now, node) = (runtime::clock::now(), newcomer.node);
+        let (name, address) = (&newcomer.node.name, &newcomer.node.raft_address);
         let (found, admitted) = {
-            let (roster, address) = (self.roster.borrow(), &node.raft_address);
-            (
-                roster.finds(&node.name, address),
-                roster.admits(&node.name, address),
-            )
+            let roster = self.links.roster.borrow();
+            (roster.finds(name, address), roster.admits(name, address))
         };
         if found {
-            self.join_requests.note(now, node);
-            return;
-        }
-        if admitted {
-            return;
-        }
-        self.refused.inc();
-        let (name, address) = (node.name.clone(), node.raft_address.clone());
-        let foreign_peer = ForeignPeer {
-            name: node.name,
-            address: node.raft_address,
-            incarnation: None,
-            signing_keys: newcomer.signing_keys,
-        };
-        if self.foreign_peers.note(now, foreign_peer) {
-            tell!(&messages::PEER_NOT_CONFIGURED, peer = name, address);
+            self.links
+                .join_requests
+                .note(runtime::clock::now(), newcomer.node);
+        } else if !admitted {
+            self.refused.inc();
+            if self.note_stranger(&newcomer, None) {
+                tell!(&messages::PEER_NOT_CONFIGURED, peer = name, address);
+            }
         }
     }
 
     /// Counts a request of `received` octets and its answer of `sent`, when its sender is one of the group.
     pub(super) fn count(&self, sender: NodeId, received: usize, sent: usize) {
-        let metrics = self.raft.metrics();
+        let metrics = self.links.raft.metrics();
         let metrics = metrics.borrow_watched();
         if let Some(node) = metrics.membership_config.get_node(&sender) {
-            let meter = self.meters.of(&node.raft_address);
+            let meter = self.links.peers.meters().of(&node.raft_address);
             meter.received(received);
             meter.sent(sent);
         }
@@ -164,11 +107,17 @@ impl<A: Application> Service<A> {
         let Body::Request(request) = frame.body else {
             return Err(Refusal::SnapshotOrder);
         };
-        let identity = self.store.identity();
+        let identity = self.links.store.identity();
         if let (Some(own), Some(theirs)) = (identity.incarnation, frame.incarnation)
             && own != theirs
         {
-            self.note_stranger(own, theirs, *request);
+            self.refused.inc();
+            if let Request::Hello(Some(stranger)) = *request
+                && self.note_stranger(&stranger, Some(theirs))
+            {
+                let (peer, address) = (stranger.node.name, stranger.node.raft_address);
+                tell!(&messages::PEER_FOREIGN, %own, %theirs, peer, address);
+            }
             return Err(Refusal::Incarnation(own));
         }
         if self.removed(frame.sender) {
@@ -177,11 +126,15 @@ impl<A: Application> Service<A> {
         }
         if let Request::Hello(introduction) = *request {
             if let (None, Some(incarnation)) = (identity.incarnation, frame.incarnation) {
-                self.join_requests
+                self.links
+                    .join_requests
                     .heard_formed(runtime::clock::now(), incarnation);
             }
             if let Some(peer) = &introduction {
-                self.sightings.note(&peer.node.raft_address, source);
+                self.links
+                    .peers
+                    .sightings()
+                    .note(&peer.node.raft_address, source);
             }
             if let Some(newcomer) = introduction.filter(|it| it.newcomer) {
                 self.receive(*newcomer);
@@ -191,72 +144,40 @@ impl<A: Application> Service<A> {
         if frame.target != ANYONE && frame.target != identity.node_id {
             return Err(Refusal::OtherNode(identity.node_id));
         }
-        match frame.incarnation {
-            None => return Err(Refusal::NoIncarnation),
-            // An empty node joins the formation that first speaks to it; its peers are
-            // authenticated by the transport.
-            Some(incarnation) => self
-                .store
-                .adopt(incarnation)
-                .await
-                .map_err(|error| Refusal::Store(error.to_string()))?,
-        }
+        let incarnation = frame.incarnation.ok_or(Refusal::NoIncarnation)?;
+        // An empty node joins the formation that first speaks to it; its peers are
+        // authenticated by the transport.
+        let adopted = self.links.store.adopt(incarnation).await;
+        adopted.map_err(|error| Refusal::Store(error.to_string()))?;
         self.consensus(frame.sender, *request).await
     }
 
     async fn consensus(&self, sender: NodeId, request: Request) -> Result<Answer, Refusal> {
-        let stopped = |error: &dyn std::fmt::Display| Refusal::Stopped(error.to_string());
+        let raft = &self.links.raft;
         Ok(match request {
             Request::Hello(_) => Answer::Hello(self.hello().await?),
             Request::Append(request) => {
-                let answer = self
-                    .raft
-                    .append_entries(request)
-                    .await
-                    .map_err(|error| stopped(&error))?;
+                let answer = raft.append_entries(request).await.map_err(stopped)?;
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                     let at = runtime::clock::now();
                     self.heard.send_replace(Some(Heard { at, leader: sender }));
                 }
                 Answer::Append(answer)
             }
-            Request::Vote(request) => Answer::Vote(
-                self.raft
-                    .vote(request)
-                    .await
-                    .map_err(|error| stopped(&error))?,
-            ),
-            Request::PreVote(request) => Answer::PreVote(
-                self.raft
-                    .pre_vote(request)
-                    .await
-                    .map_err(|error| stopped(&error))?,
-            ),
-            Request::TransferLeader(request) => Answer::TransferLeader(
-                self.raft
-                    .handle_transfer_leader(request)
-                    .await
-                    .map_err(|error| stopped(&error))?,
-            ),
-            Request::Snapshot(chunk) => self.snapshot(sender, chunk).await?,
-            Request::Propose(command) => {
-                Answer::Propose(match self.raft.client_write(command).await {
-                    Ok(written) => Ok(Applied {
-                        index: written.log_id.index(),
-                        outcome: written.data,
-                    }),
-                    Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
-                        Err(ProposalRefusal::NotLeader)
-                    }
-                    Err(error) => Err(ProposalRefusal::Unknown(error.to_string())),
-                })
+            Request::Vote(vote) => Answer::Vote(raft.vote(vote).await.map_err(stopped)?),
+            Request::PreVote(vote) => Answer::PreVote(raft.pre_vote(vote).await.map_err(stopped)?),
+            Request::TransferLeader(request) => {
+                let answer = raft.handle_transfer_leader(request).await;
+                Answer::TransferLeader(answer.map_err(stopped)?)
             }
+            Request::Snapshot(chunk) => self.snapshot(sender, chunk).await?,
+            Request::Propose(command) => Answer::Propose(self.links.write(command).await),
         })
     }
 
     /// Whether the group removed `sender` on purpose, as far as is known here.
     fn removed(&self, sender: NodeId) -> bool {
-        let metrics = self.raft.metrics();
+        let metrics = self.links.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         membership.get_node(&sender).is_none()
@@ -264,9 +185,9 @@ impl<A: Application> Service<A> {
     }
 
     async fn hello(&self) -> Result<Hello, Refusal> {
-        let identity = self.store.identity();
+        let identity = self.links.store.identity();
         let (node, founder) = {
-            let roster = self.roster.borrow();
+            let roster = self.links.roster.borrow();
             (roster.own.clone(), roster.founder().to_owned())
         };
         Ok(Hello {
@@ -274,28 +195,16 @@ impl<A: Application> Service<A> {
             node,
             founder,
             incarnation: identity.incarnation,
-            initialised: self
-                .raft
-                .is_initialized()
-                .await
-                .map_err(|error| Refusal::Stopped(error.to_string()))?,
+            initialised: self.links.raft.is_initialized().await.map_err(stopped)?,
         })
     }
 
     async fn snapshot(&self, sender: NodeId, chunk: SnapshotChunk) -> Result<Answer, Refusal> {
         let complete = {
-            let mut transfers = self
-                .transfers
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut transfers = locked(&self.transfers);
             if chunk.offset == 0 {
-                transfers.insert(
-                    sender,
-                    Transfer {
-                        id: chunk.transfer,
-                        octets: Zeroizing::default(),
-                    },
-                );
+                let (id, octets) = (chunk.transfer, Zeroizing::default());
+                transfers.insert(sender, Transfer { id, octets });
             }
             let transfer = transfers
                 .get_mut(&sender)
@@ -316,9 +225,15 @@ impl<A: Application> Service<A> {
             meta: chunk.meta,
             snapshot: SnapshotOctets::new(std::mem::take(&mut *octets)),
         };
-        let installed = self.raft.install_full_snapshot(chunk.vote, snapshot).await;
-        installed
-            .map(|response| Answer::Snapshot(Some(response)))
-            .map_err(|error| Refusal::Stopped(error.to_string()))
+        let installed = self
+            .links
+            .raft
+            .install_full_snapshot(chunk.vote, snapshot)
+            .await;
+        Ok(Answer::Snapshot(Some(installed.map_err(stopped)?)))
     }
+}
+
+fn stopped(error: impl std::fmt::Display) -> Refusal {
+    Refusal::Stopped(error.to_string())
 }

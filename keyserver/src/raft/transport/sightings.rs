@@ -6,7 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use crate::shared::locked;
 
 /// Most names remembered; a group has at most eight key servers.
 const MOST: usize = 16;
@@ -18,7 +20,7 @@ pub(super) struct Sightings(Arc<Mutex<BTreeMap<String, IpAddr>>>);
 impl Sightings {
     /// The key server whose endpoint is `endpoint` spoke from `source`.
     pub(super) fn note(&self, endpoint: &str, source: IpAddr) {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = locked(&self.0);
         if seen.len() >= MOST && !seen.contains_key(endpoint) {
             seen.pop_first();
         }
@@ -28,7 +30,7 @@ impl Sightings {
     /// Where that endpoint should be.
     pub(super) fn address(&self, endpoint: &str) -> Option<SocketAddr> {
         let port = endpoint.rsplit_once(':')?.1.parse().ok()?;
-        let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = locked(&self.0);
         seen.get(endpoint)
             .map(|source| SocketAddr::new(*source, port))
     }

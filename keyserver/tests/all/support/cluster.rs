@@ -126,7 +126,8 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn waits_for(&self) -> String {
         self.consensus
-            .waiting()
+            .links
+            .waiting
             .borrow()
             .clone()
             .unwrap_or_default()
@@ -299,7 +300,7 @@ impl Cluster {
     /// Ends key server `index` without a word to the others.
     pub(crate) async fn kill(&mut self, index: usize) {
         let node = self.nodes[index].take().expect("it runs");
-        node.consensus.raft().shutdown().await.expect("stops");
+        node.consensus.links.raft.shutdown().await.expect("stops");
         drop(node);
         self.released(index).await;
     }
@@ -334,7 +335,9 @@ impl Cluster {
     pub(crate) async fn primary(&self) -> usize {
         until("a key server is primary", || {
             self.running()
-                .find(|(_, node)| matches!(*node.consensus.role().borrow(), Role::Primary { .. }))
+                .find(|(_, node)| {
+                    matches!(*node.consensus.links.role.borrow(), Role::Primary { .. })
+                })
                 .map(|(index, _)| index)
         })
         .await
@@ -342,7 +345,7 @@ impl Cluster {
 
     /// Proposes `command` at key server `index`.
     pub(crate) async fn propose(&self, index: usize, command: &str) -> Vec<u8> {
-        let proposer = self.node(index).consensus.proposer();
+        let proposer = self.node(index).consensus.links.clone();
         let applied = proposer
             .propose(CommandOctets::new(command.into()), PATIENCE)
             .await
