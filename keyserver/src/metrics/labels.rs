@@ -5,20 +5,17 @@ use prometheus_client::encoding::EncodeLabelSet;
 /// Label of a figure that exists once per group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct GroupLabel {
-    /// Name of the group.
     pub group: String,
 }
 
 /// What a group is called and numbered.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct GroupInfoLabel {
-    /// Name of the group.
     pub group: String,
     /// Its number, by which members know it.
     pub group_id: u32,
 }
 
-/// Label of a figure with a result.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ResultLabel {
     pub result: &'static str,
@@ -65,7 +62,6 @@ impl RegistrationResult {
     }
 }
 
-/// Label of a figure with a reason.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ReasonLabel {
     pub reason: &'static str,
