@@ -22,13 +22,10 @@ use crate::config::{self, CertificateFiles, Config, ConfigError};
 /// Why credentials cannot be used. Each message names the field and the file.
 #[derive(Debug, thiserror::Error)]
 pub enum IkeError {
-    /// The file with pre-shared keys.
     #[error("authentication.preSharedKeysFile: {0}")]
     PreSharedKeys(#[from] ConfigError),
-    /// Two keys for one member.
     #[error("authentication.preSharedKeysFile: {}: {identity} has two keys; keep one", path.display())]
     Duplicate { path: PathBuf, identity: String },
-    /// An identity that cannot be used here.
     #[error("{field}: {identity} cannot be used: {what}")]
     Identity {
         field: &'static str,
@@ -36,7 +33,6 @@ pub enum IkeError {
         /// Why, and what to do.
         what: &'static str,
     },
-    /// A file for authentication by certificate.
     #[error("authentication.certificate.{field}: {}: {cause}", path.display())]
     Certificate {
         field: &'static str,
@@ -100,13 +96,6 @@ pub fn credentials(config: &Config) -> Result<Credentials, IkeError> {
             certificate: for_routers,
         },
     })
-}
-
-/// The responder's configuration with `credentials`.
-pub fn responder(credentials: responder::Credentials) -> responder::Config {
-    let mut config = responder::Config::new(credentials.identity.clone());
-    config.set_credentials(credentials);
-    config
 }
 
 /// Looks for what keeps members from accepting the certificate of this key server at `unix_time` (seconds). Gives what only
@@ -268,9 +257,7 @@ impl KeyTable {
         }
         Ok(Self { keys, shared })
     }
-}
 
-impl KeyTable {
     fn key(&self, identity: &Identification) -> Option<&Secret> {
         if identity.id_type != IdType::FQDN {
             return self.keys.get(identity);

@@ -6,7 +6,6 @@
 
 use std::convert::Infallible;
 
-use aws_lc_rs::digest;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use crds::policy::SignatureAlgorithm;
@@ -80,17 +79,15 @@ pub enum SigningKeyError {
 
 /// Makes a key for `algorithm`.
 pub fn generate(algorithm: SignatureAlgorithm) -> Result<SigningKeyMaterial, SigningKeyError> {
-    let failed = |error: &dyn std::fmt::Display| SigningKeyError::Generate(error.to_string());
     match algorithm {
         SignatureAlgorithm::RsaPss3072 => {
-            let key =
-                PrivateKey::new(&mut KernelRandom, RSA_BITS).map_err(|error| failed(&error))?;
-            let private_key = key.to_pkcs8_der().map_err(|error| failed(&error))?;
+            let key = PrivateKey::new(&mut KernelRandom, RSA_BITS).map_err(failed)?;
+            let private_key = key.to_pkcs8_der().map_err(failed)?;
             rsa_material(&key, private_key.as_bytes())
         }
         SignatureAlgorithm::Ed25519 => {
-            let document = Ed25519KeyPair::generate_pkcs8v1(&SystemRandom::new())
-                .map_err(|error| failed(&error))?;
+            let document =
+                Ed25519KeyPair::generate_pkcs8v1(&SystemRandom::new()).map_err(failed)?;
             ed25519_material(document.as_ref())
         }
     }
@@ -98,19 +95,21 @@ pub fn generate(algorithm: SignatureAlgorithm) -> Result<SigningKeyMaterial, Sig
 
 /// Encrypts `private_key` (PKCS#8 DER) under `passphrase`, as PEM.
 pub fn export(private_key: &[u8], passphrase: &str) -> Result<String, SigningKeyError> {
-    check_passphrase(passphrase)?;
-    let invalid = |error: &dyn std::fmt::Display| SigningKeyError::Invalid(error.to_string());
+    let length = passphrase.chars().count();
+    if length < SHORTEST_PASSPHRASE {
+        return Err(SigningKeyError::Passphrase(length));
+    }
     let parameters = pbes2::Parameters::generate_pbkdf2_sha256_aes256cbc(
         ITERATIONS,
         &runtime::entropy::bytes::<16>(),
         runtime::entropy::bytes(),
     )
-    .map_err(|error| invalid(&error))?;
-    let info = PrivateKeyInfoRef::try_from(private_key).map_err(|error| invalid(&error))?;
+    .map_err(invalid)?;
+    let info = PrivateKeyInfoRef::try_from(private_key).map_err(invalid)?;
     let pem = info
         .encrypt_with_params(parameters, passphrase)
         .and_then(|document| Ok(document.to_pem("ENCRYPTED PRIVATE KEY", LineEnding::LF)?))
-        .map_err(|error| invalid(&error))?;
+        .map_err(invalid)?;
     Ok(pem.to_string())
 }
 
@@ -134,8 +133,7 @@ pub fn import(
         PrivateKeyInfoRef::try_from(document.as_bytes()).map_err(|_| SigningKeyError::Decrypt)?;
     let algorithm = info.algorithm.oid;
     if algorithm == RSA_ENCRYPTION {
-        let key = PrivateKey::from_pkcs8_der(document.as_bytes())
-            .map_err(|error| SigningKeyError::Invalid(error.to_string()))?;
+        let key = PrivateKey::from_pkcs8_der(document.as_bytes()).map_err(invalid)?;
         let bits = key.n().bit_width_vartime() as usize;
         if !(SMALLEST_RSA_BITS..=LARGEST_RSA_BITS).contains(&bits) {
             return Err(SigningKeyError::Size(bits));
@@ -148,27 +146,16 @@ pub fn import(
     }
 }
 
-/// `sha256:` and the hash of a SubjectPublicKeyInfo in hexadecimal.
-pub fn fingerprint(public_key: &[u8]) -> String {
-    format!(
-        "sha256:{}",
-        hex::encode(digest::digest(&digest::SHA256, public_key))
-    )
+fn failed(error: impl ToString) -> SigningKeyError {
+    SigningKeyError::Generate(error.to_string())
 }
 
-fn check_passphrase(passphrase: &str) -> Result<(), SigningKeyError> {
-    let length = passphrase.chars().count();
-    if length < SHORTEST_PASSPHRASE {
-        return Err(SigningKeyError::Passphrase(length));
-    }
-    Ok(())
+fn invalid(error: impl ToString) -> SigningKeyError {
+    SigningKeyError::Invalid(error.to_string())
 }
 
 fn rsa_material(key: &PrivateKey, der: &[u8]) -> Result<SigningKeyMaterial, SigningKeyError> {
-    let public_key = key
-        .to_public_key()
-        .to_public_key_der()
-        .map_err(|error| SigningKeyError::Invalid(error.to_string()))?;
+    let public_key = key.to_public_key().to_public_key_der().map_err(invalid)?;
     Ok(SigningKeyMaterial {
         algorithm: SignatureAlgorithm::RsaPss3072,
         private_key: Zeroizing::new(der.to_vec()),
@@ -177,12 +164,10 @@ fn rsa_material(key: &PrivateKey, der: &[u8]) -> Result<SigningKeyMaterial, Sign
 }
 
 fn ed25519_material(der: &[u8]) -> Result<SigningKeyMaterial, SigningKeyError> {
-    let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der)
-        .map_err(|error| SigningKeyError::Invalid(error.to_string()))?;
+    let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(der).map_err(invalid)?;
     let mut public_key = ED25519_SPKI.to_vec();
     public_key.extend_from_slice(pair.public_key().as_ref());
-    SubjectPublicKeyInfoRef::from_der(&public_key)
-        .map_err(|error| SigningKeyError::Invalid(error.to_string()))?;
+    SubjectPublicKeyInfoRef::from_der(&public_key).map_err(invalid)?;
     Ok(SigningKeyMaterial {
         algorithm: SignatureAlgorithm::Ed25519,
         private_key: Zeroizing::new(der.to_vec()),

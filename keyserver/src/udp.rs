@@ -2,7 +2,7 @@
 //! from the address the question came to.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use gikev2::Transmit;
@@ -26,9 +26,7 @@ const KERNEL_BUFFER: usize = 1 << 20;
 pub struct Datagram {
     /// Own address and port it was sent to.
     pub local: SocketAddr,
-    /// Where it came from.
     pub remote: SocketAddr,
-    /// Its octets.
     pub octets: Vec<u8>,
 }
 
@@ -44,7 +42,6 @@ pub enum UdpError {
         /// The operating system's words.
         cause: String,
     },
-    /// The host's addresses cannot be listed.
     #[error("ike.addresses: the addresses of this host cannot be listed: {0}")]
     Addresses(String),
 }
@@ -99,11 +96,7 @@ impl Sockets {
 
     /// The addresses members can be spoken to from.
     pub fn addresses(&self) -> Vec<IpAddr> {
-        let mut addresses: Vec<IpAddr> = self
-            .sockets
-            .iter()
-            .map(|(address, _)| address.ip())
-            .collect();
+        let mut addresses: Vec<IpAddr> = self.sockets.iter().map(|(own, _)| own.ip()).collect();
         addresses.dedup();
         addresses
     }
@@ -127,11 +120,7 @@ impl Sockets {
     /// Sending never waits: a datagram the kernel has no room for is lost as on any network, and
     /// the protocol repeats it.
     pub fn send(&self, transmit: &Transmit, multicast: Option<Route<'_>>) {
-        let Some((_, socket)) = self
-            .sockets
-            .iter()
-            .find(|(address, _)| *address == transmit.local)
-        else {
+        let Some((_, socket)) = self.sockets.iter().find(|(own, _)| *own == transmit.local) else {
             tracing::warn!(local = %transmit.local, "no socket has this address; dropping a datagram");
             return;
         };
@@ -200,7 +189,7 @@ async fn read(local: SocketAddr, socket: Arc<UdpSocket>, received: mpsc::Sender<
                 let octets = buffer.get(..length).unwrap_or_default().to_vec();
                 let datagram = Datagram {
                     local,
-                    remote: unmapped(remote),
+                    remote: SocketAddr::new(remote.ip().to_canonical(), remote.port()),
                     octets,
                 };
                 // A full queue drops: the protocol repeats, and memory stays bounded.
@@ -215,20 +204,10 @@ async fn read(local: SocketAddr, socket: Arc<UdpSocket>, received: mpsc::Sender<
     }
 }
 
-fn unmapped(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
-}
-
-/// Whether `address` names a multicast group.
-pub fn is_multicast(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => Ipv4Addr::is_multicast(&address),
-        IpAddr::V6(address) => Ipv6Addr::is_multicast(&address),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     /// From here on, ports of these tests: below those that the kernel gives to other sockets.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::extract::{Json, Path, State};
 use crds::admin::error::{ErrorBody, ErrorCode};
 
-use super::routes::{Answer, refuse};
+use super::routes::{Answer, Refusal, refuse};
 use crate::raft::{RemovalError, Role};
 use crate::runner::RunnerHandle;
 
@@ -15,10 +15,8 @@ const CONFIRMATION: Duration = Duration::from_secs(1);
 pub(super) async fn step_down(State(runner): State<RunnerHandle>) -> Answer<()> {
     let links = runner.ask(|_, links| links.clone()).await?;
     links.check_primary()?;
-    match links.handover.hand_over().await {
-        Some(_) => Ok(Json(())),
-        None => Err(nobody_takes_over().into()),
-    }
+    links.hand_over().await.ok_or_else(nobody_takes_over)?;
+    Ok(Json(()))
 }
 
 pub(super) async fn remove_peer(
@@ -35,7 +33,7 @@ pub(super) async fn remove_peer(
         let _ = tokio::time::timeout(CONFIRMATION, proven).await;
     }
     links.check_primary()?;
-    let error = match links.remover.remove(&name).await {
+    let error = match links.remove_peer(&name).await {
         Ok(()) => {
             tracing::info!(key_server = name, "key server removed from the group");
             return Ok(Json(()));
@@ -45,7 +43,7 @@ pub(super) async fn remove_peer(
     let code = match &error {
         // It leads: the next primary removes it, and the administrator is told who that is.
         RemovalError::Leads(_) => {
-            let next = links.handover.hand_over().await;
+            let next = links.hand_over().await;
             let next = next.ok_or_else(nobody_takes_over)?;
             let message = format!(
                 "{name} led and handed leadership to {}; ask that one to remove it",
@@ -65,10 +63,7 @@ pub(super) async fn remove_peer(
     Err(refuse(code, error.to_string()))
 }
 
-fn nobody_takes_over() -> ErrorBody {
-    ErrorBody {
-        code: ErrorCode::NoQuorum,
-        message: "no other key server could take over; this one stays primary".to_owned(),
-        primary: None,
-    }
+fn nobody_takes_over() -> Refusal {
+    let message = "no other key server could take over; this one stays primary";
+    refuse(ErrorCode::NoQuorum, message)
 }

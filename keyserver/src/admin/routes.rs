@@ -90,20 +90,19 @@ pub(super) fn body<T>(body: Body<T>) -> Result<T, Refusal> {
         .map_err(|error| refuse(ErrorCode::BadRequest, error.body_text()))
 }
 
-/// What there is of a group.
 async fn of_group<T: Send + 'static>(
     runner: &RunnerHandle,
     name: String,
     read: impl FnOnce(&KeyServer, &str) -> Option<T> + Send + 'static,
 ) -> Answer<T> {
     let found = runner.ask(move |runner, _| {
-        let found = read(runner.core(), &name);
-        found.ok_or_else(|| {
+        let missing = || {
             refuse(
                 ErrorCode::GroupNotFound,
                 format!("there is no group `{name}`"),
             )
-        })
+        };
+        read(&runner.core, &name).ok_or_else(missing)
     });
     Ok(Json(found.await??))
 }
@@ -115,13 +114,7 @@ async fn changed(runner: &RunnerHandle, request: AdminRequest) -> Answer<()> {
 
 async fn rekeyed(runner: &RunnerHandle, request: AdminRequest) -> Answer<RekeyAccepted> {
     match runner.change(request).await? {
-        AdminAnswer::Rekeyed {
-            generation,
-            members,
-        } => Ok(Json(RekeyAccepted {
-            generation,
-            members,
-        })),
+        AdminAnswer::Rekeyed(accepted) => Ok(Json(accepted)),
         AdminAnswer::Done => Err(refuse(
             ErrorCode::GroupNotFound,
             "the group was deleted meanwhile",
@@ -130,15 +123,13 @@ async fn rekeyed(runner: &RunnerHandle, request: AdminRequest) -> Answer<RekeyAc
 }
 
 async fn status(State(runner): State<RunnerHandle>) -> Answer<ServerStatus> {
-    Ok(Json(
-        runner.ask(|runner, links| runner.status(links)).await?,
-    ))
+    let status = runner.ask(|runner, links| runner.status(links));
+    Ok(Json(status.await?))
 }
 
 async fn groups(State(runner): State<RunnerHandle>) -> Answer<Vec<String>> {
-    Ok(Json(
-        runner.ask(|runner, _| runner.core().group_names()).await?,
-    ))
+    let names = runner.ask(|runner, _| runner.core.group_names());
+    Ok(Json(names.await?))
 }
 
 async fn put_group(
@@ -148,13 +139,9 @@ async fn put_group(
 ) -> Answer<GroupStatus> {
     let policy = body(policy)?;
     if policy.name != name {
-        return Err(refuse(
-            ErrorCode::BadRequest,
-            format!(
-                "name: the policy is of group `{}`, the path names `{name}`",
-                policy.name
-            ),
-        ));
+        let of = policy.name;
+        let message = format!("name: the policy is of group `{of}`, the path names `{name}`");
+        return Err(refuse(ErrorCode::BadRequest, message));
     }
     let policy = ValidatedPolicy::try_from(policy).map_err(|errors| {
         let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
@@ -163,21 +150,15 @@ async fn put_group(
     runner
         .change(AdminRequest::PutGroup(Box::new(policy)))
         .await?;
-    status_of(&runner, name).await
-}
-
-async fn status_of(runner: &RunnerHandle, name: String) -> Answer<GroupStatus> {
-    of_group(runner, name, |core, name| {
-        core.group_status(runtime::clock::now(), name)
-    })
-    .await
+    group(State(runner), Path(name)).await
 }
 
 async fn group(
     State(runner): State<RunnerHandle>,
     Path(name): Path<String>,
 ) -> Answer<GroupStatus> {
-    status_of(&runner, name).await
+    let status = |core: &KeyServer, name: &str| core.group_status(runtime::clock::now(), name);
+    of_group(&runner, name, status).await
 }
 
 async fn policy(

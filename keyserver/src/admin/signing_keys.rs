@@ -9,7 +9,7 @@ use crds::admin::request::{
 use crds::admin::status::SigningKeyStatus;
 use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::AdminRequest;
-use keyserver_core::state::signing_key::algorithm_name;
+use keyserver_core::state::signing_key::{algorithm_name, fingerprint};
 use zeroize::Zeroizing;
 
 use super::routes::{Answer, Body, Refusal, body, refuse};
@@ -24,18 +24,17 @@ pub(super) async fn export(
 ) -> Answer<SigningKeyExport> {
     let passphrase = Zeroizing::new(body(request)?.passphrase);
     let key = runner.ask(move |runner, _| {
-        let key = runner.core().signing_key(&group);
+        let key = runner.core.signing_key(&group);
         let key = key.ok_or_else(|| no_key(&group))?;
         let private_key = Zeroizing::new(key.private_key.as_bytes().to_vec());
-        Ok::<_, Refusal>((private_key, key.label.to_owned(), key.fingerprint))
+        Ok::<_, Refusal>((private_key, key.label.clone(), fingerprint(&key.public_key)))
     });
     let (private_key, label, fingerprint) = key.await??;
-    let encrypted_pem = off_the_task(move || signing_key::export(&private_key, &passphrase));
+    let encrypted = off_the_task(move || signing_key::export(&private_key, &passphrase));
+    let encrypted_pem = encrypted.await?.map_err(invalid)?;
     Ok(Json(SigningKeyExport {
         label,
-        encrypted_pem: encrypted_pem
-            .await?
-            .map_err(|error| refuse(ErrorCode::InvalidSigningKey, error.to_string()))?,
+        encrypted_pem,
         fingerprint,
     }))
 }
@@ -53,7 +52,7 @@ pub(super) async fn import(
     let opened = off_the_task(move || signing_key::import(&request.encrypted_pem, &passphrase));
     let answer = match opened.await? {
         Ok(key) => set(&runner, group, label, overwrite, key).await,
-        Err(error) => Err(refuse(ErrorCode::InvalidSigningKey, error.to_string())),
+        Err(error) => Err(invalid(error)),
     };
     Ok(about(object, answer))
 }
@@ -76,10 +75,10 @@ async fn replace(
     let name = group.clone();
     let present = runner.ask(move |runner, links| {
         links.check_primary()?;
-        let (core, missing) = (runner.core(), || no_key(&name));
+        let (core, missing) = (&runner.core, || no_key(&name));
         let algorithm = core.policy(&name).ok_or_else(missing)?.rekey.signature;
         let present = core.signing_key(&name).ok_or_else(missing)?;
-        Ok::<_, Refusal>((algorithm, present.label.to_owned()))
+        Ok::<_, Refusal>((algorithm, present.label.clone()))
     });
     let (algorithm, present) = present.await??;
     let key = off_the_task(move || signing_key::generate(algorithm)).await?;
@@ -98,7 +97,7 @@ async fn set(
     let status = SigningKeyStatus {
         label: label.clone(),
         algorithm: algorithm_name(key.algorithm).to_owned(),
-        fingerprint: signing_key::fingerprint(&key.public_key),
+        fingerprint: fingerprint(&key.public_key),
     };
     let request = AdminRequest::ImportSigningKey {
         group,
@@ -115,6 +114,10 @@ async fn off_the_task<T: Send + 'static>(
 ) -> Result<Result<T, SigningKeyError>, Refusal> {
     let done = tokio::task::spawn_blocking(work).await;
     done.map_err(|error| refuse(ErrorCode::Internal, error.to_string()))
+}
+
+fn invalid(error: SigningKeyError) -> Refusal {
+    refuse(ErrorCode::InvalidSigningKey, error.to_string())
 }
 
 fn no_key(group: &str) -> Refusal {

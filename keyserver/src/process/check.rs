@@ -6,6 +6,7 @@ use runtime::{clock, key_file, tls};
 
 use super::ProcessError;
 use super::credentials::Credentials;
+use crate::certificates::host_of;
 use crate::config::{Config, Environment};
 use crate::ike;
 use crate::storage::SealingKey;
@@ -17,24 +18,16 @@ pub fn check(path: &Path) -> Result<String, ProcessError> {
     let config = Config::load(path, &Environment::of_process())?;
     SealingKey::from_file(&config.sealing_key_file)?;
     let credentials = Credentials::load(&config)?;
-    let mut warnings = ike::doubts(
-        &config,
-        &credentials.ike.members,
-        clock::since_epoch().as_secs(),
-    )?;
+    let unix_time = clock::since_epoch().as_secs();
+    let mut warnings = ike::doubts(&config, &credentials.ike.members, unix_time)?;
     warnings.extend(tls_doubts(&config)?);
-    warnings.extend(
-        secrets(&config)
-            .iter()
-            .filter_map(|it| key_file::exposed(it)),
-    );
-    let members = config.cooperative.initial_members.iter();
-    let members: Vec<&str> = members.map(|member| member.name.as_str()).collect();
+    let secrets = secrets(&config);
+    warnings.extend(secrets.iter().filter_map(|it| key_file::exposed(it)));
     let mut summary = format!(
         "{}: configuration and credentials of key server {} are usable; key servers: {}",
         path.display(),
         config.name,
-        members.join(", ")
+        config.key_server_names()
     );
     // Without a volume there is nothing to tell yet: it is made at the first start.
     if let Ok(room) = Room::of(&config.data_directory) {
@@ -49,9 +42,7 @@ pub fn check(path: &Path) -> Result<String, ProcessError> {
 /// What may keep others from connecting.
 fn tls_doubts(config: &Config) -> Result<Option<String>, ProcessError> {
     let doubt = |field, files, address: &str| {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        let host = host.trim_start_matches('[').trim_end_matches(']');
-        tls::doubt(files, host).map_err(|source| ProcessError::Tls { field, source })
+        tls::doubt(files, host_of(address)).map_err(|source| ProcessError::Tls { field, source })
     };
     // Administrators may trust another authority than that of their own certificates.
     doubt("admin.tls", &config.admin.tls, &config.admin.address)?;
@@ -69,12 +60,8 @@ fn secrets(config: &Config) -> Vec<PathBuf> {
         config.admin.tls.key.clone(),
     ];
     files.extend(authentication.pre_shared_keys_file.clone());
-    files.extend(
-        authentication
-            .certificate
-            .iter()
-            .map(|it| it.key_file.clone()),
-    );
+    let certificate = authentication.certificate.as_ref();
+    files.extend(certificate.map(|it| it.key_file.clone()));
     files.sort_unstable();
     files.dedup();
     files

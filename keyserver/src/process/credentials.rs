@@ -118,10 +118,8 @@ impl Source {
 
     fn observe(&self, dates: &Dates) {
         let renew_before = *dates.renew_before.borrow();
-        let own = self
-            .certificate
-            .as_ref()
-            .and_then(|path| certificates::dates(path, renew_before));
+        let path = self.certificate.as_ref();
+        let own = path.and_then(|path| certificates::dates(path, renew_before));
         let Some(own) = own else { return };
         let metrics = &dates.metrics;
         for (figure, date) in [
@@ -146,23 +144,11 @@ pub(super) struct Sources {
 impl Sources {
     pub(super) fn of(config: &Config) -> Self {
         let tls = |purpose, files: &TlsFiles| {
-            let TlsFiles {
-                certificate,
-                key,
-                trust,
-            } = files.clone();
-            Source::new(
-                purpose,
-                Some(certificate.clone()),
-                vec![certificate, key, trust],
-            )
+            let paths = [&files.certificate, &files.key, &files.trust].map(PathBuf::clone);
+            Source::new(purpose, Some(files.certificate.clone()), paths.into())
         };
         let authentication = &config.authentication;
-        let mut ike: Vec<PathBuf> = authentication
-            .pre_shared_keys_file
-            .clone()
-            .into_iter()
-            .collect();
+        let mut ike = Vec::from_iter(authentication.pre_shared_keys_file.clone());
         let certificate = authentication.certificate.clone();
         let chain = certificate.as_ref().map(|files| files.chain_file.clone());
         if let Some(files) = certificate {
@@ -200,11 +186,7 @@ pub(super) async fn renew(
 ) {
     loop {
         tokio::time::sleep(PERIOD).await;
-        if dates
-            .renew_before
-            .has_changed()
-            .is_ok_and(|changed| changed)
-        {
+        if dates.renew_before.has_changed().unwrap_or(false) {
             dates.renew_before.mark_unchanged();
             sources.observe(&dates);
         }

@@ -22,7 +22,7 @@ pub use self::check::check;
 use self::credentials::{Credentials, Dates, Renewals, Sources};
 use crate::admin::{self, AdminError};
 use crate::config::{Config, ConfigError, Environment};
-use crate::ike::{self, IkeError};
+use crate::ike::IkeError;
 use crate::metrics::Metrics;
 use crate::raft::{Consensus, ConsensusError, Settings};
 use crate::runner::{Links, Runner, RunnerApplication, RunnerHandle};
@@ -125,12 +125,9 @@ pub async fn run(path: &Path) -> Result<(), ProcessError> {
         let listener = tokio::net::TcpListener::bind(endpoint.listen)
             .await
             .map_err(|error| ProcessError::Metrics(format!("{}: {error}", endpoint.listen)))?;
-        tasks.spawn(runtime::observability::serve(
-            listener,
-            health.clone(),
-            registry,
-            shutdown.clone(),
-        ));
+        let (health, shutdown) = (health.clone(), shutdown.clone());
+        let serving = runtime::observability::serve(listener, health, registry, shutdown);
+        tasks.spawn(serving);
     }
     let sealing = SealingKey::from_file(&config.sealing_key_file)?;
     let directory = config.data_directory.clone();
@@ -149,9 +146,7 @@ pub async fn run(path: &Path) -> Result<(), ProcessError> {
     let (questions, asked) = RunnerHandle::channel();
     let (links, linked) = tokio::sync::oneshot::channel();
     let (ike, renewed) = tokio::sync::mpsc::channel(1);
-    let ike::Credentials { members, routers } = credentials.ike;
-    let responder = ike::responder(members);
-    let runner = Runner::new(&config, responder, routers, sockets, metrics.clone());
+    let runner = Runner::new(&config, credentials.ike, sockets, metrics.clone());
     let signing_keys = runner.signing_keys();
     let mut running = tokio::spawn(runner.run(committed, asked, renewed, linked));
 
@@ -167,23 +162,19 @@ pub async fn run(path: &Path) -> Result<(), ProcessError> {
     };
 
     let failure = store.failure();
-    let consensus = Consensus::start(
-        Settings {
-            roster: current_roster,
-            signing_keys,
-            listen: config.cooperative.listen,
-            server_tls,
-            client_tls,
-            timing: config.timing,
-            refused: metrics.peers_refused.clone(),
-            renewed: metrics.connections_renewed.clone(),
-        },
-        store,
-        application,
-    )
-    .await?;
+    let settings = Settings {
+        roster: current_roster,
+        signing_keys,
+        listen: config.cooperative.listen,
+        server_tls,
+        client_tls,
+        timing: config.timing,
+        refused: metrics.peers_refused.clone(),
+        renewed: metrics.connections_renewed.clone(),
+    };
+    let consensus = Consensus::start(settings, store, application).await?;
     // The runner is there: it ends only after the consensus.
-    let _ = links.send(Links::new(&consensus));
+    let _ = links.send(consensus.links.clone());
     tasks.spawn(runtime::https::serve(
         admin::ENDPOINT,
         admin_listener,
@@ -191,11 +182,9 @@ pub async fn run(path: &Path) -> Result<(), ProcessError> {
         admin::router(questions, config.admin.readers.clone()),
         shutdown.clone(),
     ));
-    tasks.spawn(readiness::watch(
-        health.clone(),
-        consensus.role(),
-        consensus.waiting(),
-    ));
+    let Links { role, waiting, .. } = &consensus.links;
+    let (role, waiting) = (role.clone(), waiting.subscribe());
+    tasks.spawn(readiness::watch(health.clone(), role, waiting));
     // These two watch files for ever; nothing waits for their end.
     let mut watchers = JoinSet::new();
     watchers.spawn(roster::follow(
@@ -233,7 +222,7 @@ async fn until_failure(
     consensus: &Consensus<RunnerApplication>,
     mut shutdown: Shutdown,
 ) -> Result<(), ProcessError> {
-    let mut metrics = consensus.raft().metrics();
+    let mut metrics = consensus.links.raft.metrics();
     loop {
         let running = metrics.borrow_and_update().running_state.clone();
         if let Err(fatal) = running {

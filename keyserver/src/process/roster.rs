@@ -7,6 +7,7 @@ use tokio::sync::watch;
 
 use crate::config::{Config, Environment};
 use crate::raft::Roster;
+use crate::shared::publish;
 
 /// Reads the file again whenever it changes, and passes on who the key servers are and when certificates are renewed.
 /// Everything else in it takes effect at the next start; a file that cannot be used changes nothing.
@@ -27,10 +28,7 @@ pub(super) async fn follow(
         match Config::load(&path, &environment) {
             Ok(config) => {
                 refused = None;
-                renew_before.send_if_modified(|current| {
-                    let new = config.certificate_renew_before_seconds();
-                    std::mem::replace(current, new) != new
-                });
+                publish(&renew_before, config.certificate_renew_before_seconds());
                 take(config, &running, &roster);
             }
             Err(error) => {
@@ -48,21 +46,9 @@ pub(super) async fn follow(
 }
 
 fn take(config: Config, running: &Config, roster: &watch::Sender<Roster>) {
-    let new = config.roster();
-    let changed = roster.send_if_modified(|current| {
-        let changed = *current != new;
-        *current = new;
-        changed
-    });
-    if changed {
-        let names: Vec<&str> = config
-            .cooperative
-            .initial_members
-            .iter()
-            .map(|member| member.name.as_str())
-            .collect();
+    if publish(roster, config.roster()) {
         tracing::info!(
-            key_servers = names.join(", "),
+            key_servers = config.key_server_names(),
             priority = config.priority,
             "the configuration has a new list of key servers"
         );

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use crds::admin::error::{ErrorBody, ErrorCode};
-use crds::admin::status::ServerStatus;
-use keyserver_core::server::{AdminAnswer, AdminRequest, AdminTicket, KeyServer};
+use keyserver_core::server::{AdminAnswer, AdminError, AdminRequest, AdminTicket};
 use tokio::sync::{mpsc, oneshot};
 
 use super::entropy::KernelEntropy;
-use super::{Links, Runner, status};
+use super::{Links, Runner};
+use crate::raft::Role;
 
 /// Runs in the runner's task.
 pub type Question = Box<dyn FnOnce(&mut Runner, &Links) + Send>;
@@ -62,19 +62,27 @@ fn stopping() -> ErrorBody {
     }
 }
 
-impl Runner {
-    pub(crate) fn core(&self) -> &KeyServer {
-        &self.core
-    }
-
-    pub(crate) fn status(&self, links: &Links) -> ServerStatus {
-        let now = runtime::clock::now();
-        ServerStatus {
-            volume: self.volume.status(),
-            ..status::server(&self.core, links, &self.name, self.started, now)
+impl Links {
+    /// Admin address of the primary, when it is another key server and known.
+    pub(crate) fn primary_admin_address(&self) -> Option<String> {
+        match &*self.role.borrow() {
+            Role::Replica {
+                primary: Some(primary),
+            } => Some(primary.admin_address.clone()),
+            Role::Replica { primary: None } | Role::Primary { .. } | Role::Joining => None,
         }
     }
 
+    /// The refusal of a key server that does not lead.
+    pub(crate) fn check_primary(&self) -> Result<(), ErrorBody> {
+        if matches!(*self.role.borrow(), Role::Primary { .. }) {
+            return Ok(());
+        }
+        Err(AdminError::NotPrimary.to_body(self.primary_admin_address()))
+    }
+}
+
+impl Runner {
     fn change(&mut self, links: &Links, request: AdminRequest) -> oneshot::Receiver<Outcome> {
         let (reply, outcome) = oneshot::channel();
         let now = runtime::clock::now();

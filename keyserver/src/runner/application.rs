@@ -1,30 +1,16 @@
 //! The consensus' way to the runner, which owns the replicated state.
 
+use keyserver_core::error::CodecError;
+use keyserver_core::server::KeyServer;
+use keyserver_core::state::command::Command;
 use tokio::sync::{mpsc, oneshot};
 
+use super::entropy::KernelEntropy;
 use crate::raft::state_machine::{Application, ApplicationError};
 use crate::raft_types::{CommandOctets, OutcomeOctets, SnapshotOctets};
 
-/// What the consensus hands over, in order.
-pub enum Committed {
-    Command {
-        index: u64,
-        /// Its octets.
-        command: CommandOctets,
-        /// Where its outcome goes.
-        outcome: oneshot::Sender<Result<OutcomeOctets, ApplicationError>>,
-    },
-    /// The state is wanted.
-    Snapshot(oneshot::Sender<Result<SnapshotOctets, ApplicationError>>),
-    /// The state is replaced.
-    Restore {
-        /// Position of the last command in it.
-        index: u64,
-        snapshot: SnapshotOctets,
-        /// Where the result goes.
-        reply: oneshot::Sender<Result<(), ApplicationError>>,
-    },
-}
+/// What the consensus hands over, in order. It runs in the runner's task.
+pub type Committed = Box<dyn FnOnce(&mut KeyServer) + Send>;
 
 /// Forwards everything to the runner and waits for its answer.
 #[derive(Clone)]
@@ -39,11 +25,15 @@ impl RunnerApplication {
         (Self { sender }, receiver)
     }
 
-    async fn send(&self, committed: Committed) -> Result<(), ApplicationError> {
-        self.sender
-            .send(committed)
-            .await
-            .map_err(|_| ApplicationError::Ended)
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut KeyServer) -> T + Send + 'static,
+    ) -> Result<T, ApplicationError> {
+        let (reply, answer) = oneshot::channel();
+        let committed: Committed = Box::new(move |core| drop(reply.send(work(core))));
+        let sent = self.sender.send(committed).await;
+        sent.map_err(|_| ApplicationError::Ended)?;
+        answer.await.map_err(|_| ApplicationError::Ended)
     }
 }
 
@@ -53,21 +43,20 @@ impl Application for RunnerApplication {
         index: u64,
         command: &CommandOctets,
     ) -> Result<OutcomeOctets, ApplicationError> {
-        let (outcome, receiver) = oneshot::channel();
-        let command = command.clone();
-        self.send(Committed::Command {
-            index,
-            command,
-            outcome,
-        })
-        .await?;
-        receiver.await.map_err(|_| ApplicationError::Ended)?
+        let command = Command::decode(command.as_slice()).map_err(|error| {
+            let cause = error.to_string();
+            ApplicationError::Command { index, cause }
+        })?;
+        let applied = self.run(move |core| {
+            core.handle_committed(runtime::clock::now(), index, &command, &mut KernelEntropy)
+        });
+        let outcome = applied.await?.encode().unwrap_or_default();
+        Ok(OutcomeOctets::new(outcome))
     }
 
     async fn snapshot(&mut self) -> Result<SnapshotOctets, ApplicationError> {
-        let (sender, receiver) = oneshot::channel();
-        self.send(Committed::Snapshot(sender)).await?;
-        receiver.await.map_err(|_| ApplicationError::Ended)?
+        let snapshot = self.run(|core| core.snapshot().map(SnapshotOctets::new));
+        snapshot.await?.map_err(unusable)
     }
 
     async fn restore(
@@ -75,13 +64,12 @@ impl Application for RunnerApplication {
         index: u64,
         snapshot: SnapshotOctets,
     ) -> Result<(), ApplicationError> {
-        let (reply, receiver) = oneshot::channel();
-        self.send(Committed::Restore {
-            index,
-            snapshot,
-            reply,
-        })
-        .await?;
-        receiver.await.map_err(|_| ApplicationError::Ended)?
+        let restored =
+            self.run(move |core| core.restore(runtime::clock::now(), index, snapshot.as_slice()));
+        restored.await?.map_err(unusable)
     }
+}
+
+fn unusable(error: CodecError) -> ApplicationError {
+    ApplicationError::Snapshot(error.to_string())
 }

@@ -13,7 +13,7 @@ use runtime::traces::{self, Span};
 
 use super::latency::StartTimes;
 use crate::messages;
-use crate::metrics::{Metrics, ReasonLabel, RegistrationResult, RekeyResult, ResultLabel};
+use crate::metrics::{Metrics, ReasonLabel, RegistrationResult, RekeyResult, ResultLabel, figure};
 
 /// An error and what caused it, in one line.
 fn chain(error: &dyn std::error::Error) -> String {
@@ -144,9 +144,7 @@ impl AuditLog {
                 self.rejected(cause.code());
                 tell!(message, group, identity, %remote, cause = cause.code());
             }
-            AuditEvent::Authenticated { identity, remote } => {
-                tell!(message, identity, %remote);
-            }
+            AuditEvent::Authenticated { identity, remote } => tell!(message, identity, %remote),
             AuditEvent::Rejected {
                 remote,
                 identity,
@@ -162,22 +160,16 @@ impl AuditLog {
                 identity,
                 remote,
                 ..
-            } => {
-                tell!(message, group, identity, %remote);
             }
-            AuditEvent::CertificateEnded {
+            | AuditEvent::CertificateEnded {
                 group,
                 identity,
                 remote,
-            } => {
-                tell!(message, group, identity, %remote);
-            }
+            } => tell!(message, group, identity, %remote),
             AuditEvent::Removed {
                 group,
                 registration_ids,
-            } => {
-                tell!(message, group, members = registration_ids.len());
-            }
+            } => tell!(message, group, members = registration_ids.len()),
             AuditEvent::Rekeyed {
                 group,
                 reason,
@@ -210,12 +202,8 @@ impl AuditLog {
                 registration_id,
                 message_id,
             } => {
-                tell!(
-                    message,
-                    group,
-                    registration = format!("{registration_id:016x}"),
-                    message_id
-                );
+                let registration = format!("{registration_id:016x}");
+                tell!(message, group, registration, message_id);
                 if let Some(took) = self.rekeys.since(now, &(group, message_id)) {
                     self.metrics
                         .acknowledgement_seconds
@@ -300,12 +288,11 @@ impl AuditLog {
         describe: impl FnOnce(&Span<'_>),
     ) {
         if let Some(took) = self.registrations.since(now, remote) {
-            self.metrics
-                .registration_seconds
-                .get_or_create(&ResultLabel {
-                    result: result.label(),
-                })
-                .observe(took.as_secs_f64());
+            let label = ResultLabel {
+                result: result.label(),
+            };
+            let seconds = self.metrics.registration_seconds.get_or_create(&label);
+            seconds.observe(took.as_secs_f64());
         }
         self.trace_registration(now, remote, result, describe);
     }
@@ -351,10 +338,7 @@ impl AuditLog {
             span.set("getvpn.message_id", i64::from(message_id));
             span.set("getvpn.reason", rekey.reason.as_str());
             span.set("getvpn.result", result.label());
-            span.set(
-                "getvpn.datagrams",
-                i64::try_from(rekey.datagrams).unwrap_or(i64::MAX),
-            );
+            span.set("getvpn.datagrams", figure(rekey.datagrams));
             span.set("getvpn.addressed", i64::from(addressed));
             span.set("getvpn.silent", i64::from(silent));
             if let Some(proposed) = rekey.proposed {

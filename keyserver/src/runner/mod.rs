@@ -13,14 +13,12 @@ mod replication;
 mod status;
 mod volume;
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crds::admin::error::ErrorBody;
 use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::{self, KeyServer};
 use keyserver_core::state::State;
-use keyserver_core::state::command::{Command, CommandKey};
+use keyserver_core::state::command::CommandKey;
 use runtime::standstill::Clocks;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::MissedTickBehavior;
@@ -32,16 +30,13 @@ pub use application::{Committed, RunnerApplication};
 use crate::config::{Config, ExpiredMembers};
 use crate::ike;
 use crate::messages;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, figure};
 use crate::multicast::Route;
-use crate::raft::state_machine::ApplicationError;
-use crate::raft::state_machine::Raft;
-use crate::raft::transport::Meters;
-use crate::raft::{Consensus, ForeignPeers, Handover, Proposer, Remover, Role, Roster};
-use crate::raft_types::{CommandOctets, OutcomeOctets, SigningKeys, SnapshotOctets};
+use crate::raft::Role;
+use crate::raft_types::{CommandOctets, SigningKeys};
+use crate::shared::publish;
 use crate::signing_key;
-use crate::storage::Store;
-use crate::udp::{Datagram, Sockets, is_multicast};
+use crate::udp::{Datagram, Sockets};
 use audit::{AuditLog, SigningKeyWanted};
 use entropy::KernelEntropy;
 use volume::Volume;
@@ -54,53 +49,7 @@ const BURST: usize = 32;
 const OBSERVATION: Duration = Duration::from_secs(2);
 
 /// The runner's ways to the consensus, which starts after it.
-#[derive(Clone)]
-pub struct Links {
-    store: Store,
-    pub(crate) raft: Raft<RunnerApplication>,
-    proposer: Proposer<RunnerApplication>,
-    pub(crate) handover: Handover<RunnerApplication>,
-    pub(crate) remover: Remover,
-    pub(crate) role: watch::Receiver<Role>,
-    roster: watch::Receiver<Roster>,
-    foreign_peers: Arc<ForeignPeers>,
-    meters: Meters,
-}
-
-impl Links {
-    /// The ways to `consensus`.
-    pub fn new(consensus: &Consensus<RunnerApplication>) -> Self {
-        Self {
-            store: consensus.store().clone(),
-            raft: consensus.raft().clone(),
-            proposer: consensus.proposer(),
-            handover: consensus.successor(),
-            remover: consensus.remover(),
-            role: consensus.role(),
-            roster: consensus.roster(),
-            foreign_peers: consensus.foreign_peers(),
-            meters: consensus.meters(),
-        }
-    }
-
-    /// Admin address of the primary, when it is another key server and known.
-    pub(crate) fn primary_admin_address(&self) -> Option<String> {
-        match &*self.role.borrow() {
-            Role::Replica {
-                primary: Some(primary),
-            } => Some(primary.admin_address.clone()),
-            Role::Replica { primary: None } | Role::Primary { .. } | Role::Joining => None,
-        }
-    }
-
-    /// The refusal of a key server that does not lead.
-    pub(crate) fn check_primary(&self) -> Result<(), ErrorBody> {
-        if matches!(*self.role.borrow(), Role::Primary { .. }) {
-            return Ok(());
-        }
-        Err(server::AdminError::NotPrimary.to_body(self.primary_admin_address()))
-    }
-}
+pub type Links = crate::raft::Links<RunnerApplication>;
 
 /// A signing key that was generated.
 struct GeneratedKey {
@@ -111,7 +60,7 @@ struct GeneratedKey {
 
 /// Owns the key server's decisions and its sockets.
 pub struct Runner {
-    core: KeyServer,
+    pub(crate) core: KeyServer,
     sockets: Sockets,
     metrics: Metrics,
     audit_log: AuditLog,
@@ -136,25 +85,18 @@ impl<T> Lane<T> {
         let (sender, receiver) = mpsc::unbounded_channel();
         Self { sender, receiver }
     }
-
-    /// The next one; `self` keeps a sender, so there is always another.
-    async fn next(&mut self) -> T {
-        match self.receiver.recv().await {
-            Some(item) => item,
-            None => std::future::pending().await,
-        }
-    }
 }
 
 impl Runner {
     /// A runner that serves members on `sockets`.
     pub fn new(
         config: &Config,
-        responder: gikev2::responder::Config,
-        routers: crate::ike::Routers,
+        credentials: ike::Credentials,
         sockets: Sockets,
         metrics: Metrics,
     ) -> Self {
+        let mut responder = gikev2::responder::Config::new(credentials.members.identity.clone());
+        responder.set_credentials(credentials.members);
         let now = runtime::clock::now();
         let own = server::Config {
             name: config.name.clone(),
@@ -165,7 +107,7 @@ impl Runner {
             responder,
         };
         let mut core = KeyServer::new(own, State::new(), now, unix_ms(), &mut KernelEntropy);
-        routers.hand_to(&mut core);
+        credentials.routers.hand_to(&mut core);
         Self {
             core,
             sockets,
@@ -200,7 +142,7 @@ impl Runner {
             tokio::select! {
                 biased;
                 entry = committed.recv() => match entry {
-                    Some(entry) => self.apply(entry),
+                    Some(apply) => apply(&mut self.core),
                     None => return,
                 },
                 started = &mut links => match started {
@@ -212,7 +154,7 @@ impl Runner {
         // What was restored from the disk happened before this process, which told and counted it then.
         while self.core.poll_audit().is_some() {}
         self.take_role(&mut links);
-        self.tell_signing_keys();
+        publish(&self.signing_keys, self.core.signing_keys());
         let mut observation = tokio::time::interval(OBSERVATION);
         observation.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -222,7 +164,7 @@ impl Runner {
             tokio::select! {
                 biased;
                 entry = committed.recv() => match entry {
-                    Some(entry) => self.apply(entry),
+                    Some(apply) => apply(&mut self.core),
                     None => return,
                 },
                 changed = links.role.changed() => match changed {
@@ -233,10 +175,10 @@ impl Runner {
                     self.core.handle_replicated(runtime::clock::now(), index, &mut KernelEntropy);
                 }
                 () = until(deadline) => self.core.handle_timeout(runtime::clock::now(), &mut KernelEntropy),
-                key = self.failed_proposals.next() => {
+                Some(key) = self.failed_proposals.receiver.recv() => {
                     self.core.handle_proposal_failed(runtime::clock::now(), &key);
                 }
-                key = self.generated_keys.next() => self.take_generated_key(key),
+                Some(key) = self.generated_keys.receiver.recv() => self.take_generated_key(key),
                 // The admin endpoint ends a little before the consensus.
                 Some(question) = questions.recv() => question(&mut self, &links),
                 Some(credentials) = renewed.recv() => {
@@ -254,58 +196,9 @@ impl Runner {
         }
     }
 
-    fn apply(&mut self, committed: Committed) {
-        match committed {
-            Committed::Command {
-                index,
-                command,
-                outcome,
-            } => {
-                let now = runtime::clock::now();
-                let applied = match Command::decode(command.as_slice()) {
-                    Ok(command) => {
-                        let result =
-                            self.core
-                                .handle_committed(now, index, &command, &mut KernelEntropy);
-                        Ok(OutcomeOctets::new(result.encode().unwrap_or_default()))
-                    }
-                    Err(error) => Err(ApplicationError::Command {
-                        index,
-                        cause: error.to_string(),
-                    }),
-                };
-                drop(outcome.send(applied));
-            }
-            Committed::Snapshot(reply) => {
-                let snapshot = self.core.snapshot().map(SnapshotOctets::new);
-                drop(
-                    reply.send(
-                        snapshot.map_err(|error| ApplicationError::Snapshot(error.to_string())),
-                    ),
-                );
-            }
-            Committed::Restore {
-                index,
-                snapshot,
-                reply,
-            } => {
-                let now = runtime::clock::now();
-                let restored = self.core.restore(now, index, snapshot.as_slice());
-                drop(
-                    reply.send(
-                        restored.map_err(|error| ApplicationError::Snapshot(error.to_string())),
-                    ),
-                );
-            }
-        }
-    }
-
     fn take_role(&mut self, links: &mut Links) {
         let role = links.role.borrow_and_update().clone();
         let (term, _) = status::progress(&links.raft);
-        self.metrics
-            .primary
-            .set(i64::from(matches!(role, Role::Primary { .. })));
         let role = match role {
             Role::Primary { .. } => server::Role::Primary,
             Role::Replica {
@@ -315,9 +208,12 @@ impl Runner {
             },
             Role::Replica { primary: None } | Role::Joining => server::Role::NoQuorum,
         };
-        self.metrics
-            .quorum
-            .set(i64::from(role != server::Role::NoQuorum));
+        let (primary, quorum) = (
+            role == server::Role::Primary,
+            role != server::Role::NoQuorum,
+        );
+        self.metrics.primary.set(primary.into());
+        self.metrics.quorum.set(quorum.into());
         self.core
             .handle_role(runtime::clock::now(), role, term, &mut KernelEntropy);
     }
@@ -359,7 +255,7 @@ impl Runner {
         }
         while let Some(transmit) = self.core.poll_transmit() {
             let to = transmit.remote.ip();
-            let multicast = is_multicast(to).then(|| {
+            let multicast = to.is_multicast().then(|| {
                 let (hop_limit, interface) = self.core.multicast_route(to).unwrap_or((1, None));
                 Route {
                     hop_limit,
@@ -377,11 +273,8 @@ impl Runner {
     }
 
     fn propose(&self, links: &Links, proposal: server::Proposal) {
-        let (key, failed, proposer) = (
-            proposal.key,
-            self.failed_proposals.sender.clone(),
-            links.proposer.clone(),
-        );
+        let (failed, links) = (self.failed_proposals.sender.clone(), links.clone());
+        let key = proposal.key;
         let octets = match proposal.command.encode() {
             Ok(octets) => CommandOctets::new(octets),
             Err(error) => {
@@ -390,7 +283,7 @@ impl Runner {
             }
         };
         tokio::spawn(async move {
-            if let Err(error) = proposer.propose(octets, PROPOSAL_TIMEOUT).await {
+            if let Err(error) = links.propose(octets, PROPOSAL_TIMEOUT).await {
                 tracing::debug!(%error, "a command was not committed");
                 // The runner has ended otherwise, and with it the command.
                 let _ = failed.send(key);
@@ -424,34 +317,16 @@ impl Runner {
         }
     }
 
-    fn tell_signing_keys(&self) {
-        let now = self.core.signing_keys();
-        self.signing_keys.send_if_modified(|told| {
-            let differs = *told != now;
-            *told = now;
-            differs
-        });
-    }
-
     fn observe(&self, links: &Links) {
-        self.tell_signing_keys();
+        publish(&self.signing_keys, self.core.signing_keys());
         let now = runtime::clock::now();
         let (term, lag) = status::progress(&links.raft);
-        self.metrics
-            .term
-            .set(i64::try_from(term).unwrap_or(i64::MAX));
-        self.metrics
-            .commit_lag
-            .set(i64::try_from(lag).unwrap_or(i64::MAX));
+        self.metrics.term.set(figure(term));
+        self.metrics.commit_lag.set(figure(lag));
         self.metrics.observe_voters(status::voters(links));
         self.metrics.observe_peers(&status::exchanged(links));
-        let names = self.core.group_names();
-        let groups: Vec<_> = names
-            .iter()
-            .filter_map(|name| self.core.group_status(now, name))
-            .collect();
-        self.metrics
-            .observe_groups(&groups, runtime::clock::since_epoch().as_secs_f64());
+        let unix_seconds = runtime::clock::since_epoch().as_secs_f64();
+        self.metrics.observe_groups(&self.groups(now), unix_seconds);
     }
 }
 

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 
 use super::RunnerApplication;
 use crate::raft::state_machine::Raft;
-use crate::raft_types::Metrics;
+use crate::raft_types::{Metrics, answered_within};
 
 /// One that answered no heartbeat for so long is not waited for.
 const CONTACT: Duration = Duration::from_secs(1);
@@ -31,13 +30,12 @@ pub(super) async fn held_by_all(raft: &Raft<RunnerApplication>, index: Option<u6
 
 fn is_held(metrics: &Metrics, index: u64) -> bool {
     // Who does not lead delivers nothing.
-    let (Some(replication), Some(heartbeats)) = (&metrics.replication, &metrics.heartbeat) else {
+    let (Some(replication), Some(_)) = (&metrics.replication, &metrics.heartbeat) else {
         return false;
     };
     let mut others = replication.iter().filter(|(id, _)| **id != metrics.id);
     others.all(|(id, matched)| {
-        let answered = heartbeats.get(id).cloned().flatten();
-        let in_contact = answered.is_some_and(|at| at.elapsed() < CONTACT);
+        let in_contact = answered_within(metrics, *id, CONTACT);
         !in_contact || matched.is_some_and(|matched| matched.index() >= index)
     })
 }

@@ -2,16 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use crds::admin::status::{PeerStatus, RefusedPeer, ServerRole, ServerStatus};
+use crds::admin::status::{GroupStatus, PeerStatus, RefusedPeer, ServerRole, ServerStatus};
 use keyserver_core::server::KeyServer;
-use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 
-use super::{Links, RunnerApplication};
+use super::{Links, Runner, RunnerApplication};
 use crate::raft::state_machine::Raft;
 use crate::raft::transport::Exchanged;
 use crate::raft::{ForeignPeer, Role};
-use crate::raft_types::{SigningKeys, StoredMembership};
+use crate::raft_types::{
+    KeyServerNode, Metrics, NodeId, SigningKeys, StoredMembership, answered_within, entries_behind,
+};
 
 /// A peer that acknowledged nothing for so long counts as not reachable.
 const REACHABLE: Duration = Duration::from_secs(3);
@@ -32,128 +33,99 @@ pub(super) fn voters(links: &Links) -> Option<(usize, usize)> {
     }
     let metrics = links.raft.metrics();
     let metrics = metrics.borrow_watched();
-    let heard = metrics.heartbeat.as_ref()?;
-    let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-    let reachable = voters
-        .iter()
-        .filter(|id| {
-            **id == metrics.id
-                || heard
-                    .get(id)
-                    .cloned()
-                    .flatten()
-                    .is_some_and(|at| at.elapsed() < REACHABLE)
-        })
-        .count();
-    Some((reachable, voters.len().saturating_sub(reachable)))
+    metrics.heartbeat.as_ref()?;
+    let voters = metrics.membership_config.voter_ids();
+    let (reached, others): (Vec<_>, Vec<_>) = voters.partition(|id| is_reachable(&metrics, *id));
+    Some((reached.len(), others.len()))
+}
+
+fn is_reachable(metrics: &Metrics, id: NodeId) -> bool {
+    id == metrics.id || answered_within(metrics, id, REACHABLE)
 }
 
 /// What was exchanged with each of the other key servers, by its name.
 pub(super) fn exchanged(links: &Links) -> Vec<(String, Exchanged)> {
     let metrics = links.raft.metrics();
     let metrics = metrics.borrow_watched();
-    let nodes = metrics.membership_config.nodes();
+    let (nodes, meters) = (metrics.membership_config.nodes(), links.peers.meters());
     nodes
         .filter(|(id, _)| **id != metrics.id)
-        .map(|(_, node)| {
-            (
-                node.name.clone(),
-                links.meters.exchanged(&node.raft_address),
-            )
-        })
+        .map(|(_, node)| (node.name.clone(), meters.exchanged(&node.raft_address)))
         .collect()
 }
 
-/// The status of this key server.
-pub(super) fn server(
-    core: &KeyServer,
-    links: &Links,
-    name: &str,
-    started: Instant,
-    now: Instant,
-) -> ServerStatus {
-    let role = links.role.borrow().clone();
-    let (role, primary, primary_admin_address) = match role {
-        Role::Primary { .. } => (ServerRole::Primary, Some(name.to_owned()), None),
-        Role::Replica {
-            primary: Some(primary),
-        } => (
-            ServerRole::Secondary,
-            Some(primary.name),
-            Some(primary.admin_address),
-        ),
-        Role::Replica { primary: None } | Role::Joining => (ServerRole::NoQuorum, None, None),
-    };
-    let metrics = links.raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let leads = role == ServerRole::Primary;
-    let formation = links.store.identity().incarnation;
-    let own_address = metrics
-        .membership_config
-        .get_node(&metrics.id)
-        .map(|node| node.admin_address.clone());
-    let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-    let mut peers: Vec<PeerStatus> = metrics
-        .membership_config
-        .nodes()
-        .map(|(id, node)| {
-            let own = *id == metrics.id;
-            let acknowledged = metrics
-                .heartbeat
-                .as_ref()
-                .and_then(|it| it.get(id).cloned().flatten());
-            let matched = metrics
-                .replication
-                .as_ref()
-                .and_then(|it| it.get(id).copied().flatten());
-            let last = metrics.last_log_index.unwrap_or(0);
-            let exchanged = links.meters.exchanged(&node.raft_address);
+impl Runner {
+    /// The status of every group.
+    pub(super) fn groups(&self, now: Instant) -> Vec<GroupStatus> {
+        let names = self.core.group_names().into_iter();
+        names
+            .filter_map(|name| self.core.group_status(now, &name))
+            .collect()
+    }
+
+    /// The status of this key server.
+    pub(crate) fn status(&self, links: &Links) -> ServerStatus {
+        let (now, volume) = (runtime::clock::now(), self.volume.status());
+        let role = links.role.borrow().clone();
+        let metrics = links.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let members = &metrics.membership_config;
+        let (role, primary, primary_admin_address) = match role {
+            Role::Primary { .. } => {
+                let own = members.get_node(&metrics.id);
+                let address = own.map(|node| node.admin_address.clone());
+                (ServerRole::Primary, Some(self.name.clone()), address)
+            }
+            Role::Replica {
+                primary: Some(node),
+            } => (
+                ServerRole::Secondary,
+                Some(node.name),
+                Some(node.admin_address),
+            ),
+            Role::Replica { primary: None } | Role::Joining => (ServerRole::NoQuorum, None, None),
+        };
+        let leads = role == ServerRole::Primary;
+        let formation = links.store.identity().incarnation;
+        let peer = |(&id, node): (&NodeId, &KeyServerNode)| {
+            let exchanged = links.peers.meters().exchanged(&node.raft_address);
+            let lag = if id == metrics.id {
+                0
+            } else {
+                entries_behind(&metrics, id)
+            };
             PeerStatus {
                 name: node.name.clone(),
                 address: node.raft_address.clone(),
                 priority: node.priority,
-                voter: voters.contains(id),
+                voter: members.voter_ids().any(|voter| voter == id),
                 primary: primary.as_deref() == Some(&node.name),
-                reachable: leads
-                    .then(|| own || acknowledged.is_some_and(|at| at.elapsed() < REACHABLE)),
-                lag: leads.then(|| {
-                    if own {
-                        0
-                    } else {
-                        last.saturating_sub(matched.map_or(0, |id| id.index()))
-                    }
-                }),
+                reachable: leads.then(|| is_reachable(&metrics, id)),
+                lag: leads.then_some(lag),
                 messages_sent: exchanged.messages_sent,
                 messages_received: exchanged.messages_received,
                 octets_sent: exchanged.octets_sent,
                 octets_received: exchanged.octets_received,
             }
-        })
-        .collect();
-    peers.sort_by(|a, b| a.name.cmp(&b.name));
-    ServerStatus {
-        knows_readers: true,
-        name: name.to_owned(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        formation: formation.map(|formation| formation.to_string()),
-        role,
-        primary_admin_address: if leads {
-            own_address
-        } else {
-            primary_admin_address
-        },
-        primary,
-        term: metrics.current_term,
-        applied_index: metrics.last_applied.map_or(0, |id| id.index()),
-        peers,
-        refused_peers: refused_peers(core, links, &metrics.membership_config, now),
-        groups: core
-            .group_names()
-            .iter()
-            .filter_map(|group| core.group_status(now, group))
-            .collect(),
-        uptime_seconds: now.duration_since(started).as_secs(),
-        volume: None,
+        };
+        let mut peers: Vec<PeerStatus> = members.nodes().map(peer).collect();
+        peers.sort_by(|a, b| a.name.cmp(&b.name));
+        ServerStatus {
+            knows_readers: true,
+            name: self.name.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            formation: formation.map(|formation| formation.to_string()),
+            role,
+            primary_admin_address,
+            primary,
+            term: metrics.current_term,
+            applied_index: metrics.last_applied.map_or(0, |id| id.index()),
+            peers,
+            refused_peers: refused_peers(&self.core, links, members, now),
+            groups: self.groups(now),
+            uptime_seconds: now.duration_since(self.started).as_secs(),
+            volume,
+        }
     }
 }
 
@@ -192,13 +164,14 @@ fn why_refused(foreign_peer: &ForeignPeer, own: &SigningKeys) -> String {
         "its data directory is of another group of key servers, or of a restored backup (incarnation {incarnation})"
     );
     for (group, ours) in own {
-        match foreign_peer.signing_keys.get(group) {
-            Some(theirs) if theirs != ours => {
-                why.push_str(&format!(
-                    "; it signs rekeys of `{group}` with {theirs}, this one with {ours}"
-                ));
-            }
-            _ => {}
+        if let Some(theirs) = foreign_peer
+            .signing_keys
+            .get(group)
+            .filter(|it| *it != ours)
+        {
+            why.push_str(&format!(
+                "; it signs rekeys of `{group}` with {theirs}, this one with {ours}"
+            ));
         }
     }
     why

@@ -6,7 +6,7 @@ use crds::admin::status::VolumeStatus;
 use runtime::tell;
 
 use crate::messages;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, figure};
 use crate::volume::Room;
 
 /// The volume with the data directory.
@@ -29,7 +29,6 @@ impl Volume {
         let Ok(room) = Room::of(&self.directory) else {
             return;
         };
-        let figure = |octets| i64::try_from(octets).unwrap_or(i64::MAX);
         metrics.volume_free.set(figure(room.free));
         metrics.volume_size.set(figure(room.size));
         let told = std::mem::replace(&mut self.told, room.is_scarce());
