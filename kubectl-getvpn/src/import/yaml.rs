@@ -6,16 +6,11 @@ use std::fmt::Write as _;
 pub(crate) enum Node {
     Number(i64),
     Text(String),
-    List(Vec<Entry>),
+    List(Vec<Self>),
     /// Fields, in this order.
-    Fields(Vec<(&'static str, Entry)>),
-}
-
-/// A node with the comment in front of it.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Entry {
-    node: Node,
-    comment: Option<String>,
+    Fields(Vec<(&'static str, Self)>),
+    /// An item of a list with a comment in front of it.
+    Commented(String, Box<Self>),
 }
 
 impl Node {
@@ -24,8 +19,9 @@ impl Node {
         Self::Fields(Vec::new())
     }
 
-    pub(crate) fn text(text: impl Into<String>) -> Self {
-        Self::Text(text.into())
+    /// A node with the one field `name`, as references and metadata are.
+    pub(crate) fn named(name: impl Into<Self>) -> Self {
+        Self::fields().with("name", name)
     }
 
     /// A list of texts.
@@ -34,11 +30,11 @@ impl Node {
     }
 
     pub(crate) fn list(nodes: impl IntoIterator<Item = Self>) -> Self {
-        Self::List(nodes.into_iter().map(Entry::from).collect())
+        Self::List(nodes.into_iter().collect())
     }
 
     /// With one field more. Only for nodes made by [`Node::fields`]; others stay as they are.
-    pub(crate) fn with(mut self, name: &'static str, node: impl Into<Entry>) -> Self {
+    pub(crate) fn with(mut self, name: &'static str, node: impl Into<Self>) -> Self {
         if let Self::Fields(fields) = &mut self {
             fields.push((name, node.into()));
         }
@@ -46,45 +42,32 @@ impl Node {
     }
 
     /// With one field more, if there is something to put there.
-    pub(crate) fn with_some(self, name: &'static str, node: Option<impl Into<Entry>>) -> Self {
+    pub(crate) fn with_some(self, name: &'static str, node: Option<impl Into<Self>>) -> Self {
         match node {
             Some(node) => self.with(name, node),
             None => self,
         }
     }
 
-    /// Whether nothing is in it.
-    pub(crate) fn is_empty(&self) -> bool {
-        match self {
-            Self::Number(_) => false,
-            Self::Text(text) => text.is_empty(),
-            Self::List(list) => list.is_empty(),
-            Self::Fields(fields) => fields.is_empty(),
-        }
-    }
-
-    /// The node, or nothing when it is empty.
+    /// The node, or nothing when it is a list without items or has no fields.
     pub(crate) fn unless_empty(self) -> Option<Self> {
-        (!self.is_empty()).then_some(self)
+        match &self {
+            Self::List(list) if list.is_empty() => None,
+            Self::Fields(fields) if fields.is_empty() => None,
+            _ => Some(self),
+        }
     }
 
     /// With a comment in front.
-    pub(crate) fn commented(self, comment: impl Into<String>) -> Entry {
-        Entry {
-            node: self,
-            comment: Some(comment.into()),
-        }
+    pub(crate) fn commented(self, comment: impl Into<String>) -> Self {
+        Self::Commented(comment.into(), Box::new(self))
     }
 
-    /// The text of a document whose root this is.
+    /// The text of a document that has these fields.
     pub(crate) fn document(&self) -> String {
         let mut out = String::new();
-        match self {
-            Self::Fields(fields) => write_fields(&mut out, fields, 0, false),
-            Self::List(list) => write_list(&mut out, list, 0),
-            scalar => {
-                let _ = writeln!(out, "{}", scalar.scalar());
-            }
+        if let Self::Fields(fields) = self {
+            write_fields(&mut out, fields, 0, false);
         }
         out
     }
@@ -95,15 +78,7 @@ impl Node {
             Self::Text(text) => quoted(text),
             Self::List(_) => "[]".to_owned(),
             Self::Fields(_) => "{}".to_owned(),
-        }
-    }
-}
-
-impl From<Node> for Entry {
-    fn from(node: Node) -> Self {
-        Self {
-            node,
-            comment: None,
+            Self::Commented(_, item) => item.scalar(),
         }
     }
 }
@@ -114,21 +89,15 @@ impl From<i64> for Node {
     }
 }
 
-impl From<i64> for Entry {
-    fn from(number: i64) -> Self {
-        Node::Number(number).into()
-    }
-}
-
-impl From<&str> for Entry {
+impl From<&str> for Node {
     fn from(text: &str) -> Self {
-        Node::text(text).into()
+        Self::Text(text.to_owned())
     }
 }
 
-impl From<String> for Entry {
+impl From<String> for Node {
     fn from(text: String) -> Self {
-        Node::Text(text).into()
+        Self::Text(text)
     }
 }
 
@@ -142,24 +111,14 @@ fn quoted(text: &str) -> String {
         && !["null", "true", "false", "yes", "no", "on", "off", "y", "n"]
             .contains(&text.to_ascii_lowercase().as_str());
     if plain {
-        text.to_owned()
-    } else {
-        let mut quoted = String::from("\"");
-        for c in text.chars() {
-            match c {
-                '"' | '\\' => {
-                    quoted.push('\\');
-                    quoted.push(c);
-                }
-                ' '..='~' => quoted.push(c),
-                _ => {
-                    let _ = write!(quoted, "\\U{:08X}", u32::from(c));
-                }
-            }
-        }
-        quoted.push('"');
-        quoted
+        return text.to_owned();
     }
+    let escaped = text.chars().map(|c| match c {
+        '"' | '\\' => format!("\\{c}"),
+        ' '..='~' => c.to_string(),
+        _ => format!("\\U{:08X}", u32::from(c)),
+    });
+    format!("\"{}\"", escaped.collect::<String>())
 }
 
 /// Text for a comment: what is no plain character is replaced, as YAML does not allow all of them.
@@ -170,27 +129,13 @@ pub(crate) fn plain(text: &str) -> String {
         .collect()
 }
 
-fn write_comment(out: &mut String, comment: Option<&str>, indent: usize) {
-    for line in comment.into_iter().flat_map(str::lines) {
-        let _ = writeln!(out, "{:indent$}# {}", "", plain(line));
-    }
-}
-
 /// Writes fields; the first one goes on the line of the list item that holds them when `inline`.
-fn write_fields(
-    out: &mut String,
-    fields: &[(&'static str, Entry)],
-    indent: usize,
-    mut inline: bool,
-) {
-    for (name, entry) in fields {
-        if inline {
-            inline = false;
-        } else {
-            write_comment(out, entry.comment.as_deref(), indent);
+fn write_fields(out: &mut String, fields: &[(&str, Node)], indent: usize, inline: bool) {
+    for (index, (name, node)) in fields.iter().enumerate() {
+        if index > 0 || !inline {
             let _ = write!(out, "{:indent$}", "");
         }
-        match &entry.node {
+        match node {
             Node::Fields(below) if !below.is_empty() => {
                 let _ = writeln!(out, "{name}:");
                 write_fields(out, below, indent + 2, false);
@@ -206,11 +151,16 @@ fn write_fields(
     }
 }
 
-fn write_list(out: &mut String, list: &[Entry], indent: usize) {
-    for entry in list {
-        write_comment(out, entry.comment.as_deref(), indent);
+fn write_list(out: &mut String, list: &[Node], indent: usize) {
+    for mut node in list {
+        if let Node::Commented(comment, item) = node {
+            for line in comment.lines() {
+                let _ = writeln!(out, "{:indent$}# {}", "", plain(line));
+            }
+            node = item;
+        }
         let _ = write!(out, "{:indent$}- ", "");
-        match &entry.node {
+        match node {
             Node::Fields(fields) if !fields.is_empty() => {
                 write_fields(out, fields, indent + 2, true);
             }

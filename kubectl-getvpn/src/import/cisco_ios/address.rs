@@ -1,25 +1,19 @@
 //! Addresses as access lists write them: wildcard masks, ranges and what is left of a prefix after a hole.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
-use ipnet::{IpNet, Ipv4Net, Ipv4Subnets};
+use ipnet::{IpNet, Ipv4Net, Ipv4Subnets, Ipv6Net};
 
 /// Most prefixes that one wildcard mask or range becomes.
 pub(super) const MOST_PREFIXES: usize = 16;
 
-/// All IPv4 addresses.
-pub(super) fn any_ipv4() -> IpNet {
-    IpNet::V4(Ipv4Net::default())
-}
-
-/// All IPv6 addresses.
-pub(super) fn any_ipv6() -> IpNet {
-    IpNet::V6(ipnet::Ipv6Net::default())
-}
-
-/// The prefix that holds one address.
-pub(super) fn host(address: IpAddr) -> IpNet {
-    IpNet::from(address)
+/// All addresses of a family.
+pub(super) fn any(ipv6: bool) -> IpNet {
+    if ipv6 {
+        IpNet::V6(Ipv6Net::default())
+    } else {
+        IpNet::V4(Ipv4Net::default())
+    }
 }
 
 /// An address and a wildcard mask, whose ones are the bits that may differ. A mask with gaps becomes several
@@ -51,7 +45,7 @@ pub(super) fn wildcard(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec<IpNet>> 
 /// The smallest prefix that holds all that an address and a wildcard mask stand for.
 pub(super) fn around(address: Ipv4Addr, mask: Ipv4Addr) -> IpNet {
     let length = u8::try_from(u32::from(mask).leading_zeros()).unwrap_or(0);
-    Ipv4Net::new(address, length).map_or_else(|_| any_ipv4(), |net| net.trunc().into())
+    Ipv4Net::new(address, length).map_or_else(|_| any(false), |net| net.trunc().into())
 }
 
 /// An address and a subnet mask, whose ones are the bits that must be the same; `None` when it has gaps.
@@ -74,7 +68,7 @@ pub(super) fn range(first: Ipv4Addr, last: Ipv4Addr) -> Option<Vec<IpNet>> {
 
 /// An IPv6 prefix, host bits dropped.
 pub(super) fn ipv6_prefix(text: &str) -> Option<IpNet> {
-    let net: ipnet::Ipv6Net = text.parse().ok()?;
+    let net: Ipv6Net = text.parse().ok()?;
     Some(IpNet::V6(net.trunc()))
 }
 
@@ -88,10 +82,9 @@ pub(super) fn without(whole: IpNet, hole: IpNet) -> Vec<IpNet> {
     }
     let mut left = Vec::new();
     let mut rest = whole;
-    while rest != hole {
-        let Some((kept, next)) = halves(rest, hole) else {
-            break;
-        };
+    while rest != hole
+        && let Some((kept, next)) = halves(rest, hole)
+    {
         left.push(kept);
         rest = next;
     }
@@ -114,7 +107,7 @@ fn halves(whole: IpNet, hole: IpNet) -> Option<(IpNet, IpNet)> {
 pub(super) fn is_routable_multicast(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => address.is_multicast() && address.octets()[..3] != [224, 0, 0],
-        IpAddr::V6(address) => Ipv6Addr::is_multicast(&address),
+        IpAddr::V6(address) => address.is_multicast(),
     }
 }
 

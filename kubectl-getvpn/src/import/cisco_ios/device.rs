@@ -12,16 +12,15 @@ use super::service::Service;
 pub(super) struct Device {
     /// Number of its source among the notes.
     pub(super) source: usize,
-    /// `hostname`.
     pub(super) hostname: Option<String>,
     /// `crypto gdoi group`.
     pub(super) groups: Vec<Group>,
     /// Access lists by name or number.
     pub(super) access_lists: BTreeMap<String, AccessList>,
     /// `object-group network`.
-    pub(super) object_groups: BTreeMap<String, ObjectGroup>,
+    pub(super) object_groups: BTreeMap<String, ObjectGroup<IpNet>>,
     /// `object-group service`.
-    pub(super) service_groups: BTreeMap<String, ServiceGroup>,
+    pub(super) service_groups: BTreeMap<String, ObjectGroup<Service>>,
     /// `crypto ipsec transform-set`.
     pub(super) transform_sets: BTreeMap<String, TransformSet>,
     /// `crypto ipsec profile`.
@@ -39,37 +38,24 @@ pub(super) struct Device {
     pub(super) interfaces: Vec<Interface>,
     /// Interfaces without one.
     pub(super) other_interfaces: Vec<Interface>,
-    /// `crypto ipsec security-association lifetime seconds`.
-    pub(super) lifetime_seconds: Option<(usize, i64)>,
-    /// `crypto ipsec security-association lifetime kilobytes`; `None` for `disable`.
-    pub(super) lifetime_kilobytes: Option<(usize, Option<i64>)>,
+    /// `crypto ipsec security-association lifetime`.
+    pub(super) lifetimes: Lifetimes,
     /// `crypto ipsec security-association replay disable`.
     pub(super) replay_disabled: bool,
 }
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct AccessList {
-    /// Line of its first command.
-    pub(super) line: usize,
     /// Entries that could be read, in order.
     pub(super) entries: Vec<Entry>,
     /// Entries that could not be read: line, whether they permit, and what is wrong.
     pub(super) unread: Vec<(usize, bool, String)>,
 }
 
-/// An object group of networks.
+/// An object group of networks or of services.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ObjectGroup {
-    pub(super) nets: Vec<IpNet>,
-    pub(super) groups: Vec<String>,
-    /// Lines that could not be read, and what is wrong.
-    pub(super) unread: Vec<(usize, String)>,
-}
-
-/// An object group of services.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ServiceGroup {
-    pub(super) services: Vec<Service>,
+pub(super) struct ObjectGroup<T> {
+    pub(super) items: Vec<T>,
     pub(super) groups: Vec<String>,
     /// Lines that could not be read, and what is wrong.
     pub(super) unread: Vec<(usize, String)>,
@@ -87,10 +73,15 @@ pub(super) struct IpsecProfile {
     pub(super) line: usize,
     /// Name of its transform set.
     pub(super) transform_set: Option<String>,
-    /// Lifetime with its line.
-    pub(super) lifetime_seconds: Option<(usize, i64)>,
-    /// Lifetime in kilobytes with its line; `None` for `disable`.
-    pub(super) lifetime_kilobytes: Option<(usize, Option<i64>)>,
+    pub(super) lifetimes: Lifetimes,
+}
+
+/// Lifetimes of traffic keys as far as they are set, each with its line.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Lifetimes {
+    pub(super) seconds: Option<(usize, i64)>,
+    /// `None` for `disable`.
+    pub(super) kilobytes: Option<(usize, Option<i64>)>,
 }
 
 /// A `crypto identity`.
@@ -155,7 +146,6 @@ pub(super) struct Group {
     pub(super) command: String,
     /// Commands of a member that name its key servers, or limit its protocol and algorithms.
     pub(super) ties: Vec<String>,
-    /// `identity`.
     pub(super) identity: Option<GroupIdentity>,
     /// `server local`: this router is a key server.
     pub(super) server: Option<Server>,
@@ -180,7 +170,6 @@ pub(super) enum GroupIdentity {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Server {
     pub(super) line: usize,
-    /// `address`.
     pub(super) address: Option<IpAddr>,
     /// `rekey transport unicast`.
     pub(super) unicast: bool,
@@ -217,11 +206,9 @@ pub(super) struct Server {
 pub(super) struct Association {
     pub(super) line: usize,
     pub(super) number: u32,
-    /// `profile`.
     pub(super) profile: Option<(usize, String)>,
     /// `match address`: access lists.
     pub(super) lists: Vec<(usize, String)>,
-    /// `replay`.
     pub(super) replay: Option<Replay>,
 }
 
@@ -259,7 +246,6 @@ pub(super) struct FailClose {
     pub(super) list: Option<(usize, String)>,
 }
 
-/// An interface.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Interface {
     pub(super) line: usize,

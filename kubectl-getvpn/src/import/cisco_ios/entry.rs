@@ -9,7 +9,7 @@ use super::grammar::unique;
 use super::port::{self, TCP, UDP};
 
 /// What a line of an access list says.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Entry {
     /// Line in the configuration.
     pub(super) line: usize,
@@ -21,9 +21,7 @@ pub(super) struct Entry {
     pub(super) protocol: Option<u8>,
     /// An object group that holds protocols and ports.
     pub(super) services: Option<String>,
-    /// Where packets come from.
     pub(super) source: Place,
-    /// Where packets go to.
     pub(super) destination: Place,
     /// Conditions that our rules do not have, as written.
     pub(super) conditions: Vec<String>,
@@ -34,7 +32,7 @@ pub(super) struct Entry {
 }
 
 /// One end of a packet's way.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) nets: Vec<IpNet>,
     /// An object group that holds the prefixes.
@@ -54,15 +52,10 @@ const NO_MASK: Problem = "an address has no mask, which only standard lists leav
 const EMPTY_PORTS: Problem = "no port fits it, so it never matches";
 
 impl Place {
-    fn any(ipv6: bool) -> Self {
+    fn of(nets: Vec<IpNet>) -> Self {
         Self {
-            nets: vec![if ipv6 {
-                address::any_ipv6()
-            } else {
-                address::any_ipv4()
-            }],
-            object_group: None,
-            ports: Vec::new(),
+            nets,
+            ..Self::default()
         }
     }
 }
@@ -107,6 +100,19 @@ impl<'a> Words<'a> {
     }
 }
 
+/// An entry that denies every packet of a family, until its words are read.
+fn begun(line: usize, sequence: Option<u32>, words: &[String], ipv6: bool) -> Entry {
+    let anywhere = Place::of(vec![address::any(ipv6)]);
+    Entry {
+        line,
+        text: words.join(" "),
+        source: anywhere.clone(),
+        destination: anywhere,
+        sequence,
+        ..Entry::default()
+    }
+}
+
 /// Reads a line of an extended list, from `permit` or `deny` on.
 pub(super) fn extended(
     line: usize,
@@ -114,18 +120,7 @@ pub(super) fn extended(
     words: &[String],
     ipv6: bool,
 ) -> Result<Entry, Problem> {
-    let mut entry = Entry {
-        line,
-        text: words.join(" "),
-        permit: false,
-        protocol: None,
-        services: None,
-        source: Place::any(ipv6),
-        destination: Place::any(ipv6),
-        conditions: Vec::new(),
-        unread: None,
-        sequence,
-    };
+    let mut entry = begun(line, sequence, words, ipv6);
     let mut words = Words::new(words);
     entry.permit = action(&mut words)?;
     match packets(&mut entry, &mut words, ipv6) {
@@ -166,29 +161,17 @@ pub(super) fn standard(
     sequence: Option<u32>,
     words: &[String],
 ) -> Result<Entry, Problem> {
-    let text = words.join(" ");
-    let mut words = Words {
-        words,
-        standard: true,
-        widened: false,
-    };
-    let permit = action(&mut words)?;
-    let source = place(&mut words, false)?;
-    if words.widened && !permit {
+    let mut entry = begun(line, sequence, words, false);
+    let mut words = Words::new(words);
+    words.standard = true;
+    entry.permit = action(&mut words)?;
+    entry.source = place(&mut words, false)?;
+    if words.widened && !entry.permit {
         return Err(ODD_MASK);
     }
-    Ok(Entry {
-        line,
-        text,
-        permit,
-        protocol: None,
-        services: None,
-        source,
-        destination: Place::any(false),
-        conditions: conditions(&mut words),
-        unread: words.widened.then_some(ODD_MASK),
-        sequence,
-    })
+    entry.conditions = conditions(&mut words);
+    entry.unread = words.widened.then_some(ODD_MASK);
+    Ok(entry)
 }
 
 fn action(words: &mut Words<'_>) -> Result<bool, Problem> {
@@ -202,27 +185,24 @@ fn action(words: &mut Words<'_>) -> Result<bool, Problem> {
 }
 
 fn place(words: &mut Words<'_>, ipv6: bool) -> Result<Place, Problem> {
-    let mut object_group = None;
     let word = words.next().ok_or(ENDS_EARLY)?;
     let keyword = unique(word, ["any", "any4", "any6", "host", "object-group"]);
-    let keyword = match keyword {
-        None if "any".starts_with(&word.to_ascii_lowercase()) => Some("any"),
-        keyword => keyword,
-    };
+    let keyword = keyword.or_else(|| unique(word, ["any"]));
     let nets = match keyword.unwrap_or(word) {
-        "any" | "any4" | "any6" if ipv6 => vec![address::any_ipv6()],
-        "any" | "any4" => vec![address::any_ipv4()],
+        "any" | "any4" | "any6" if ipv6 => vec![address::any(true)],
+        "any" | "any4" => vec![address::any(false)],
         "host" => {
             let address = words.next().ok_or(ENDS_EARLY)?;
             let address: std::net::IpAddr = address.parse().map_err(|_| NO_ADDRESS)?;
             if address.is_ipv6() != ipv6 {
                 return Err(NO_ADDRESS);
             }
-            vec![address::host(address)]
+            vec![address.into()]
         }
         "object-group" => {
-            object_group = Some(words.next().ok_or(ENDS_EARLY)?.to_owned());
-            Vec::new()
+            let mut place = Place::of(Vec::new());
+            place.object_group = Some(words.next().ok_or(ENDS_EARLY)?.to_owned());
+            return Ok(place);
         }
         prefix if ipv6 => vec![address::ipv6_prefix(prefix).ok_or(NO_ADDRESS)?],
         prefix if prefix.contains('/') => {
@@ -240,15 +220,11 @@ fn place(words: &mut Words<'_>, ipv6: bool) -> Result<Place, Problem> {
                     })
                 }
                 None if !words.standard => return Err(NO_MASK),
-                None => vec![address::host(address.into())],
+                None => vec![IpNet::V4(address.into())],
             }
         }
     };
-    Ok(Place {
-        nets,
-        object_group,
-        ports: Vec::new(),
-    })
+    Ok(Place::of(nets))
 }
 
 /// Reads `eq`, `neq`, `gt`, `lt` or `range` with its ports, if there is one.
@@ -259,14 +235,17 @@ pub(super) fn ports(words: &mut Words<'_>) -> Result<Vec<(u16, u16)>, Problem> {
             .or_else(|| port::short(word))
             .ok_or(NO_PORT)
     };
-    let ranges = if words.take("eq") {
-        let mut ranges = vec![number(words)?];
+    let numbers = |words: &mut Words<'_>| {
+        let mut ports = vec![number(words)?];
+        // After source ports an address may follow; a number alone is a port.
         while let Some(more) = words.peek().and_then(port::port) {
-            // After source ports an address may follow; a number alone is a port.
             words.next();
-            ranges.push(more);
+            ports.push(more);
         }
-        ranges.into_iter().map(|port| (port, port)).collect()
+        Ok::<_, Problem>(ports)
+    };
+    let ranges = if words.take("eq") {
+        numbers(words)?.iter().map(|port| (*port, *port)).collect()
     } else if words.take("range") {
         let (first, last) = (number(words)?, number(words)?);
         vec![(first.min(last), first.max(last))]
@@ -277,11 +256,7 @@ pub(super) fn ports(words: &mut Words<'_>) -> Result<Vec<(u16, u16)>, Problem> {
         let last = number(words)?.checked_sub(1).ok_or(EMPTY_PORTS)?;
         vec![(0, last)]
     } else if words.take("neq") {
-        let mut not = vec![number(words)?];
-        while let Some(more) = words.peek().and_then(port::port) {
-            words.next();
-            not.push(more);
-        }
+        let mut not = numbers(words)?;
         not.sort_unstable();
         let mut ranges = Vec::new();
         let mut first = Some(0);
@@ -358,6 +333,6 @@ mod tests {
         );
         assert_eq!(entry.conditions, ["established"]);
         let entry = read("permit ipv6 2001:db8::/32 any").expect("an entry");
-        assert_eq!(entry.destination.nets, [address::any_ipv6()]);
+        assert_eq!(entry.destination.nets, [address::any(true)]);
     }
 }

@@ -96,7 +96,7 @@ impl Import {
 /// configuration gives its policy, those of members give a GroupMember each.
 pub fn convert(sources: &[Source<'_>]) -> Import {
     let mut notes = note::Notes::default();
-    let devices = devices(sources, false, &mut notes);
+    let devices = read::devices(sources, false, &mut notes);
     let objects = convert::objects(&devices, &mut notes);
     let mut import = Import {
         objects,
@@ -115,11 +115,10 @@ pub fn convert_for_routers(
     addresses: &Addresses,
 ) -> Result<(Import, Vec<Router>), Vec<Note>> {
     let mut notes = note::Notes::default();
-    let devices = devices(sources, true, &mut notes);
+    let devices = read::devices(sources, true, &mut notes);
     let (objects, routers) = convert::routers::objects(&devices, addresses, &mut notes);
-    let obstacles = notes.take_obstacles();
-    if !obstacles.is_empty() {
-        return Err(obstacles);
+    if !notes.obstacles.is_empty() {
+        return Err(notes.obstacles);
     }
     let mut import = Import {
         objects,
@@ -133,16 +132,4 @@ pub fn convert_for_routers(
     }
     import.notes.extend(warnings);
     Ok((import, routers))
-}
-
-fn devices(
-    sources: &[Source<'_>],
-    for_routers: bool,
-    notes: &mut note::Notes,
-) -> Vec<device::Device> {
-    let read = sources.iter().map(|source| {
-        notes.open(source.name);
-        read::device(source, for_routers, notes)
-    });
-    read.collect()
 }

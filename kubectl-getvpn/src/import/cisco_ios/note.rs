@@ -30,7 +30,6 @@ pub struct Note {
     pub source: String,
     /// Line in it; 0 for the source as a whole.
     pub line: usize,
-    /// How much it matters.
     pub weight: Weight,
     /// What, why, and what to do.
     pub message: String,
@@ -56,20 +55,25 @@ pub(super) struct Notes {
     /// What is said after everything else.
     last: Vec<Note>,
     /// Reasons why there can be no result.
-    obstacles: Vec<Note>,
+    pub(super) obstacles: Vec<Note>,
     /// Notes for which there was no room.
     dropped: usize,
 }
 
 impl Notes {
-    /// Notes that follow are about this source.
-    pub(super) fn open(&mut self, source: &str) {
+    /// Adds a source; its number.
+    pub(super) fn open(&mut self, source: &str) -> usize {
         self.sources.push(one_line(source));
+        self.sources.len() - 1
     }
 
-    /// Number of the source that is read now.
-    pub(super) fn current(&self) -> usize {
-        self.sources.len().saturating_sub(1)
+    fn note(&self, source: usize, line: usize, weight: Weight, message: &str) -> Note {
+        Note {
+            source: self.name(source).to_owned(),
+            line,
+            weight,
+            message: one_line(message),
+        }
     }
 
     /// Adds a note about a line of a source.
@@ -84,13 +88,7 @@ impl Notes {
             self.dropped = self.dropped.saturating_add(1);
             return;
         }
-        let name = self.sources.get(source).cloned().unwrap_or_default();
-        let note = Note {
-            source: name,
-            line,
-            weight,
-            message: one_line(message.as_ref()),
-        };
+        let note = self.note(source, line, weight, message.as_ref());
         let known = self.all.iter().any(|(_, other)| *other == note);
         if !known {
             self.all.push((source, note));
@@ -99,12 +97,8 @@ impl Notes {
 
     /// Adds a note that sums up what is missing; it comes after those about lines.
     pub(super) fn sum_up(&mut self, source: usize, message: impl AsRef<str>) {
-        self.last.push(Note {
-            source: self.sources.get(source).cloned().unwrap_or_default(),
-            line: 0,
-            weight: Weight::Lost,
-            message: one_line(message.as_ref()),
-        });
+        let note = self.note(source, 0, Weight::Lost, message.as_ref());
+        self.last.push(note);
     }
 
     /// Name of a source.
@@ -114,17 +108,8 @@ impl Notes {
 
     /// Adds a reason why there can be no result.
     pub(super) fn refuse(&mut self, source: usize, line: usize, message: impl AsRef<str>) {
-        self.obstacles.push(Note {
-            source: self.name(source).to_owned(),
-            line,
-            weight: Weight::Lost,
-            message: one_line(message.as_ref()),
-        });
-    }
-
-    /// The reasons why there can be no result.
-    pub(super) fn take_obstacles(&mut self) -> Vec<Note> {
-        std::mem::take(&mut self.obstacles)
+        let note = self.note(source, line, Weight::Lost, message.as_ref());
+        self.obstacles.push(note);
     }
 
     /// All notes, by source and line.

@@ -2,9 +2,7 @@
 
 use super::grammar::unique;
 
-/// TCP.
 pub(super) const TCP: u8 = 6;
-/// UDP.
 pub(super) const UDP: u8 = 17;
 
 /// Protocols by name.

@@ -1,9 +1,11 @@
 //! Access lists written out: one rule for each pair of prefixes, and what rules have to do with each other.
 
+use std::collections::BTreeMap;
+
 use ipnet::IpNet;
 
 use super::address;
-use super::device::{AccessList, Device};
+use super::device::{AccessList, Device, ObjectGroup};
 use super::entry::{Entry, Place};
 use super::note::{Notes, Weight};
 use super::service::Service;
@@ -17,7 +19,7 @@ const LEFT_OUT: &str = "the entry is left out, so that nothing more goes unencry
 /// How deep object groups may hold each other.
 const DEEPEST_GROUP: usize = 8;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Rule {
     /// Line in the configuration.
     pub(super) line: usize,
@@ -33,9 +35,7 @@ pub(super) struct Rule {
     pub(super) widened: bool,
     /// IP protocol; `None` for any.
     pub(super) protocol: Option<u8>,
-    /// Where packets come from.
     pub(super) source: IpNet,
-    /// Where packets go to.
     pub(super) destination: IpNet,
     /// Ranges of source ports; empty for any.
     pub(super) source_ports: Vec<(u16, u16)>,
@@ -44,13 +44,11 @@ pub(super) struct Rule {
 }
 
 impl Rule {
-    /// Whether the way back is the same rule.
-    pub(super) fn is_symmetric(&self) -> bool {
-        self.source == self.destination && self.source_ports == self.destination_ports
-    }
-
-    pub(super) fn is_multicast(&self) -> bool {
-        self.destination.network().is_multicast()
+    /// Whether the way back takes a rule of its own.
+    pub(super) fn has_way_back(&self) -> bool {
+        let symmetric =
+            self.source == self.destination && self.source_ports == self.destination_ports;
+        !symmetric && !self.destination.network().is_multicast()
     }
 
     /// Whether `other` is the way back, with the same action.
@@ -146,12 +144,8 @@ pub(super) fn expand(
         } else {
             "; the result encrypts what it left unencrypted"
         };
-        notes.add(
-            device.source,
-            *line,
-            Weight::Lost,
-            format!("{problem}{effect}"),
-        );
+        let message = format!("{problem}{effect}");
+        notes.add(device.source, *line, Weight::Lost, message);
     }
     let mut rules = Vec::new();
     for (index, entry) in list.entries.iter().enumerate() {
@@ -178,62 +172,42 @@ fn expand_entry(
     rules: &mut Vec<Rule>,
 ) {
     let text = &entry.text;
-    if !entry.conditions.is_empty() {
-        let condition = entry.conditions.join(" ");
-        let (weight, message) = match (entry.permit, role) {
-            (true, Role::Group) => (
-                Weight::Changed,
-                format!(
-                    "`{text}`: rules have no condition `{condition}`; all packets are encrypted that fit the rest"
-                ),
-            ),
-            (true, Role::Member) => (
-                Weight::Changed,
-                format!(
-                    "`{text}`: there is no condition `{condition}`; the entry holds back all packets that fit the rest"
-                ),
-            ),
-            (false, _) => (
-                Weight::Lost,
-                format!(
-                    "`{text}`: there is no condition `{condition}`; the entry is left out, so that nothing more goes unencrypted"
-                ),
-            ),
-        };
+    let (weight, effect) = match (entry.permit, role) {
+        (true, Role::Group) => (
+            Weight::Changed,
+            "all packets are encrypted that fit the rest",
+        ),
+        (true, Role::Member) => (
+            Weight::Changed,
+            "the entry holds back all packets that fit the rest",
+        ),
+        (false, _) => (Weight::Lost, LEFT_OUT),
+    };
+    let mut widened = false;
+    // Tells of what cannot be carried over; whether the entry stays without it.
+    let mut stays = |problem: &str| {
+        let message = format!("`{text}`: {problem}; {effect}");
         notes.add(device.source, entry.line, weight, message);
-        if !entry.permit {
+        widened = true;
+        entry.permit
+    };
+    if !entry.conditions.is_empty() {
+        let lack = match (entry.permit, role) {
+            (true, Role::Group) => "rules have no condition",
+            _ => "there is no condition",
+        };
+        if !stays(&format!("{lack} `{}`", entry.conditions.join(" "))) {
             return;
         }
     }
-    let wider = match role {
-        Role::Group => "all packets are encrypted that fit the rest",
-        Role::Member => "the entry holds back all packets that fit the rest",
-    };
     if let Some(problem) = entry.unread {
-        let message = format!("`{text}`: {problem}; {wider}");
-        notes.add(device.source, entry.line, Weight::Changed, message);
+        stays(problem);
     }
-    let mut widened = entry.unread.is_some() || !entry.conditions.is_empty();
+    let mut written = entry.source.nets.iter().chain(&entry.destination.nets);
+    let anywhere = address::any(written.any(|net| net.addr().is_ipv6()));
     let mut nets = |place: &Place| match nets_of(device, place) {
         Ok(nets) => Some(nets),
-        Err(problem) if entry.permit => {
-            let message = format!("`{text}`: {problem}; {wider}");
-            notes.add(device.source, entry.line, Weight::Changed, message);
-            widened = true;
-            let ipv6 = [&entry.source, &entry.destination]
-                .iter()
-                .any(|end| end.nets.iter().any(|net| matches!(net, IpNet::V6(_))));
-            Some(vec![if ipv6 {
-                address::any_ipv6()
-            } else {
-                address::any_ipv4()
-            }])
-        }
-        Err(problem) => {
-            let message = format!("`{text}`: {problem}; {LEFT_OUT}");
-            notes.add(device.source, entry.line, Weight::Lost, message);
-            None
-        }
+        Err(problem) => stays(&problem).then(|| vec![anywhere]),
     };
     let (Some(sources), Some(destinations)) = (nets(&entry.source), nets(&entry.destination))
     else {
@@ -241,19 +215,13 @@ fn expand_entry(
     };
     let services = match services_of(device, entry) {
         Ok(services) => services,
-        Err(problem) if entry.permit => {
-            let message = format!("`{text}`: {problem}; {wider}");
-            notes.add(device.source, entry.line, Weight::Changed, message);
-            widened = true;
-            vec![Service::default()]
-        }
-        Err(problem) => {
-            let message = format!("`{text}`: {problem}; {LEFT_OUT}");
-            notes.add(device.source, entry.line, Weight::Lost, message);
-            return;
-        }
+        Err(problem) if stays(&problem) => vec![Service::default()],
+        Err(_) => return,
     };
-    for (source, destination) in pairs(&sources, &destinations) {
+    let pairs = sources
+        .iter()
+        .flat_map(|&from| destinations.iter().map(move |&to| (from, to)));
+    for (source, destination) in pairs {
         for service in &services {
             for source_ports in chunks(&service.source_ports) {
                 for destination_ports in chunks(&service.destination_ports) {
@@ -279,18 +247,6 @@ fn expand_entry(
     }
 }
 
-/// Each source with each destination.
-fn pairs<'a>(
-    sources: &'a [IpNet],
-    destinations: &'a [IpNet],
-) -> impl Iterator<Item = (IpNet, IpNet)> + 'a {
-    sources.iter().flat_map(|source| {
-        destinations
-            .iter()
-            .map(|destination| (*source, *destination))
-    })
-}
-
 /// Protocols and ports of an entry.
 fn services_of(device: &Device, entry: &Entry) -> Result<Vec<Service>, String> {
     let Some(name) = &entry.services else {
@@ -300,40 +256,7 @@ fn services_of(device: &Device, entry: &Entry) -> Result<Vec<Service>, String> {
             destination_ports: entry.destination.ports.clone(),
         }]);
     };
-    let mut services = Vec::new();
-    collect_services(device, name, DEEPEST_GROUP, &mut services)?;
-    if services.is_empty() {
-        return Err(format!("the object group `{name}` is empty"));
-    }
-    Ok(services)
-}
-
-fn collect_services(
-    device: &Device,
-    name: &str,
-    depth: usize,
-    services: &mut Vec<Service>,
-) -> Result<(), String> {
-    let Some(deeper) = depth.checked_sub(1) else {
-        return Err(format!("the object group `{name}` holds itself"));
-    };
-    let group = device
-        .service_groups
-        .get(name)
-        .ok_or_else(|| format!("there is no object group of services `{name}`"))?;
-    if let Some((line, problem)) = group.unread.first() {
-        return Err(format!(
-            "line {line} of the object group `{name}`: {problem}"
-        ));
-    }
-    services.extend(group.services.iter().cloned());
-    if services.len() > MOST_RULES {
-        return Err(format!("the object group `{name}` is too large"));
-    }
-    for member in &group.groups {
-        collect_services(device, member, deeper, services)?;
-    }
-    Ok(())
+    held(&device.service_groups, "services", name, Vec::push)
 }
 
 /// Ranges in portions that fit one rule; no range at all is one portion.
@@ -346,39 +269,47 @@ fn chunks(ranges: &[(u16, u16)]) -> Vec<&[(u16, u16)]> {
 }
 
 fn nets_of(device: &Device, place: &Place) -> Result<Vec<IpNet>, String> {
-    let mut nets = place.nets.clone();
-    if let Some(name) = &place.object_group {
-        collect(device, name, DEEPEST_GROUP, &mut nets)?;
-        if nets.is_empty() {
-            return Err(format!("the object group `{name}` is empty"));
+    let Some(name) = &place.object_group else {
+        return Ok(place.nets.clone());
+    };
+    held(&device.object_groups, "networks", name, |nets, net| {
+        if !nets.contains(&net) {
+            nets.push(net);
         }
-    }
-    Ok(nets)
+    })
 }
 
-fn collect(device: &Device, name: &str, depth: usize, nets: &mut Vec<IpNet>) -> Result<(), String> {
-    let Some(deeper) = depth.checked_sub(1) else {
-        return Err(format!("the object group `{name}` holds itself"));
-    };
-    let group = device
-        .object_groups
-        .get(name)
-        .ok_or_else(|| format!("there is no object group of networks `{name}`"))?;
-    if let Some((line, problem)) = group.unread.first() {
-        return Err(format!(
-            "line {line} of the object group `{name}`: {problem}"
-        ));
-    }
-    for net in &group.nets {
-        if !nets.contains(net) {
-            nets.push(*net);
+/// The items of an object group of a `kind`, then those of the groups in it, as `add` gathers them.
+fn held<T: Clone>(
+    groups: &BTreeMap<String, ObjectGroup<T>>,
+    kind: &str,
+    name: &str,
+    add: fn(&mut Vec<T>, T),
+) -> Result<Vec<T>, String> {
+    let mut held = Vec::new();
+    let mut next = vec![(name, 0)];
+    while let Some((name, depth)) = next.pop() {
+        if depth >= DEEPEST_GROUP {
+            return Err(format!("the object group `{name}` holds itself"));
         }
+        let Some(group) = groups.get(name) else {
+            return Err(format!("there is no object group of {kind} `{name}`"));
+        };
+        if let Some((line, problem)) = group.unread.first() {
+            return Err(format!(
+                "line {line} of the object group `{name}`: {problem}"
+            ));
+        }
+        for item in &group.items {
+            add(&mut held, item.clone());
+        }
+        if held.len() > MOST_RULES {
+            return Err(format!("the object group `{name}` is too large"));
+        }
+        next.extend(group.groups.iter().rev().map(|it| (it.as_str(), depth + 1)));
     }
-    if nets.len() > MOST_RULES {
-        return Err(format!("the object group `{name}` is too large"));
+    if held.is_empty() {
+        return Err(format!("the object group `{name}` is empty"));
     }
-    for member in &group.groups {
-        collect(device, member, deeper, nets)?;
-    }
-    Ok(())
+    Ok(held)
 }

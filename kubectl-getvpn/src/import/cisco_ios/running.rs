@@ -11,6 +11,7 @@ use super::grammar::{self, Mode};
 use super::line::{self, Prompt};
 use super::statement::Statement;
 use super::text;
+use access_list::{is_remark, unnumbered};
 pub(super) use name::interface_name;
 use name::key;
 
@@ -67,7 +68,7 @@ pub(super) fn configuration(text: &str) -> Vec<Statement> {
             continue;
         }
         if let Some(before) = pending.take() {
-            running.command(before);
+            running.command(before.line, before.indent, before.words);
         }
         if prompt == Prompt::Exec && !grammar::begins_command(&words) {
             continue;
@@ -83,7 +84,7 @@ pub(super) fn configuration(text: &str) -> Vec<Statement> {
         });
     }
     if let Some(last) = pending {
-        running.command(last);
+        running.command(last.line, last.indent, last.words);
     }
     running.root.below
 }
@@ -96,11 +97,7 @@ fn is_rest(before: &[String], words: &[String]) -> bool {
     };
     let entry = before.get(at..).unwrap_or_default();
     if Mode::AccessList.knows(entry).is_some() {
-        let remark = entry
-            .iter()
-            .take(2)
-            .any(|word| word.eq_ignore_ascii_case("remark"));
-        if remark {
+        if is_remark(entry) {
             !grammar::begins_command(words)
         } else {
             line::continues_entry(words)
@@ -124,12 +121,7 @@ impl Running {
         statement
     }
 
-    fn command(&mut self, command: Pending) {
-        let Pending {
-            line,
-            indent,
-            words,
-        } = command;
+    fn command(&mut self, line: usize, indent: usize, words: Vec<String>) {
         let first = words.first().map(|word| word.to_ascii_lowercase());
         match first.as_deref() {
             Some("ex" | "exi" | "exit" | "quit") => {
@@ -295,13 +287,7 @@ impl Running {
         let below = &mut self.at(depth).below;
         match (mode, number) {
             (Mode::AccessList, Some(number)) => below.retain(|entry| entry.place != number),
-            (Mode::AccessList, None) => below.retain(|entry| {
-                let numbered = entry
-                    .words
-                    .first()
-                    .is_some_and(|word| word.parse::<u32>().is_ok());
-                entry.words.get(usize::from(numbered)..) != Some(&words)
-            }),
+            (Mode::AccessList, None) => below.retain(|entry| unnumbered(&entry.words) != words),
             _ => below.retain(|it| match opened {
                 Some(opened) if it.mode == opened => {
                     !key(opened, &it.words).starts_with(&key(opened, &words))

@@ -25,6 +25,21 @@ impl Statement {
         self.words.get(index).map_or("", String::as_str)
     }
 
+    /// The last word: names follow keywords of which some are optional, such as `ipv4`.
+    pub(super) fn last(&self) -> &str {
+        self.words.last().map_or("", String::as_str)
+    }
+
+    /// The words from this one on.
+    pub(super) fn rest(&self, from: usize) -> &[String] {
+        self.words.get(from..).unwrap_or_default()
+    }
+
+    /// Its line and the name that it ends with.
+    pub(super) fn reference(&self) -> (usize, String) {
+        (self.line, self.last().to_owned())
+    }
+
     /// Whether a word is this keyword.
     pub(super) fn is(&self, index: usize, keyword: &str) -> bool {
         self.word(index).eq_ignore_ascii_case(keyword)
@@ -38,13 +53,9 @@ impl Statement {
             .all(|(index, keyword)| self.is(index, keyword))
     }
 
-    /// The word after a keyword, wherever that is.
-    pub(super) fn after(&self, keyword: &str) -> Option<&str> {
-        let at = self
-            .words
-            .iter()
-            .position(|word| word.eq_ignore_ascii_case(keyword))?;
-        self.words.get(at + 1).map(String::as_str)
+    /// Where a keyword is.
+    pub(super) fn find(&self, keyword: &str) -> Option<usize> {
+        (0..self.words.len()).find(|index| self.is(*index, keyword))
     }
 
     /// A word as a number or an address.
@@ -63,10 +74,7 @@ impl Statement {
             "passphrase",
             "community",
         ];
-        let hidden = self
-            .words
-            .iter()
-            .position(|word| SECRET.iter().any(|name| word.eq_ignore_ascii_case(name)));
+        let hidden = SECRET.iter().filter_map(|name| self.find(name)).min();
         match hidden {
             Some(at) if at + 1 < self.words.len() => {
                 let shown = self.words.get(..=at).unwrap_or_default();

@@ -20,19 +20,12 @@ fn shown(line: &str) -> String {
                 shown.pop();
             }
             // The pager goes back to the first column and writes over its question.
-            '\r' => {
-                if is_pager(&shown) {
-                    shown.clear();
-                }
-            }
+            '\r' if PAGERS.iter().any(|pager| shown.contains(pager)) => shown.clear(),
+            '\r' => {}
             // A sequence such as `ESC [ 0 m` ends with a letter.
             '\u{1b}' => {
                 if characters.next_if_eq(&'[').is_some() {
-                    for c in characters.by_ref() {
-                        if c.is_ascii_alphabetic() {
-                            break;
-                        }
-                    }
+                    characters.find(char::is_ascii_alphabetic);
                 }
             }
             _ => shown.extend(typed(c)),
@@ -56,10 +49,6 @@ fn typed(c: char) -> Option<char> {
 
 /// How pagers ask for a key.
 const PAGERS: [&str; 4] = ["--More--", "-- More --", "<--- More --->", "---MORE---"];
-
-fn is_pager(text: &str) -> bool {
-    PAGERS.iter().any(|pager| text.contains(pager))
-}
 
 /// A line without the pager's question in front, which logs hold when backspaces were dropped.
 fn without_pager(line: &str) -> String {

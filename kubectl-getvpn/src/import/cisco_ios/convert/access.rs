@@ -2,8 +2,9 @@
 
 use ipnet::IpNet;
 
+use super::Plan;
 use crate::import::cisco_ios::address;
-use crate::import::cisco_ios::device::{AccessList, CryptoIdentity, Device, Server};
+use crate::import::cisco_ios::device::{AccessList, CryptoIdentity};
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::yaml::Node;
 
@@ -14,42 +15,31 @@ const LONGEST_SUBJECT: usize = 256;
 const OPEN: &str = "everyone who is authenticated may join the result";
 
 pub(super) struct Access {
-    pre_shared: bool,
+    pub(super) authentication: Node,
     /// `identity`, when it is not the default.
     pub(super) identity: Option<&'static str>,
-    /// `authorization`.
     pub(super) authorization: Option<Node>,
-}
-
-impl Access {
-    /// `authentication` of the group of this name.
-    pub(super) fn authentication(&self, group: &str) -> Node {
-        if self.pre_shared {
-            by_pre_shared_key(group)
-        } else {
-            Node::fields().with("mode", "Certificate")
-        }
-    }
 }
 
 /// `authentication` of the group of this name, with pre-shared keys.
 pub(super) fn by_pre_shared_key(group: &str) -> Node {
-    Node::fields().with("mode", "PreSharedKey").with(
-        "preSharedKeySecretRef",
-        Node::fields().with("name", format!("{group}-psk")),
-    )
+    let secret = Node::named(format!("{group}-psk"));
+    mode("PreSharedKey").with("preSharedKeySecretRef", secret)
 }
 
 /// `authorization` of members with pre-shared keys that register from these prefixes.
 pub(super) fn by_addresses(nets: &[IpNet]) -> Node {
-    Node::fields().with("mode", "PreSharedKey").with(
-        "addresses",
-        Node::texts(nets.iter().map(ToString::to_string)),
-    )
+    let addresses = Node::texts(nets.iter().map(ToString::to_string));
+    mode("PreSharedKey").with("addresses", addresses)
+}
+
+fn mode(mode: &str) -> Node {
+    Node::fields().with("mode", mode)
 }
 
 /// Decides from the key server's configuration.
-pub(super) fn decide(device: &Device, server: &Server, notes: &mut Notes) -> Access {
+pub(super) fn decide(plan: &Plan<'_>, notes: &mut Notes) -> Access {
+    let (device, _, server) = plan.first();
     let ike = &device.ike;
     let said: Vec<(usize, bool)> = ike
         .policies
@@ -87,78 +77,68 @@ pub(super) fn decide(device: &Device, server: &Server, notes: &mut Notes) -> Acc
     };
     let by_name = server.authorization_identity.as_ref();
     let by_address = server.authorization_address.as_ref();
-    let mut lost = |line: usize, why: &str| {
-        notes.add(device.source, line, Weight::Lost, format!("{why}; {OPEN}"));
-    };
     let mut authorization = None;
     if let Some((line, name)) = by_name {
-        match device.identities.get(name) {
-            None => lost(
-                *line,
-                &format!("there is no `crypto identity {name}` in this configuration"),
-            ),
-            Some(found) => match (pre_shared, &found.domain) {
-                (false, None) => match subjects(found) {
-                    Some(subjects) => {
-                        identity = Some("DistinguishedName");
-                        authorization = Some(
-                            Node::fields()
-                                .with("mode", "Certificate")
-                                .with("subjects", Node::texts(subjects)),
-                        );
-                    }
-                    None => lost(
-                        *line,
-                        "its attributes cannot be written as patterns of subjects",
-                    ),
-                },
-                (true, Some(domain)) if domain.len() <= 250 && !domain.is_empty() => {
-                    identity = Some("Hostname");
-                    let names = [domain.clone(), format!("*.{domain}")];
-                    authorization = Some(
-                        Node::fields()
-                            .with("mode", "PreSharedKey")
-                            .with("hostnames", Node::texts(names)),
-                    );
-                }
-                _ => lost(
-                    *line,
-                    "members are authorized by subject with certificates, and by name or address with pre-shared keys",
-                ),
-            },
+        match by_identity(device.identities.get(name), name, pre_shared) {
+            Ok((kind, node)) => (identity, authorization) = (Some(kind), Some(node)),
+            Err(why) => notes.add(device.source, *line, Weight::Lost, format!("{why}; {OPEN}")),
         }
     }
     if let (Some((line, name)), None) = (by_address, &authorization) {
-        match (device.access_lists.get(name).map(allowed), pre_shared) {
-            (None, _) => lost(
-                *line,
-                &format!("there is no access list `{name}` in this configuration"),
-            ),
-            (_, false) => lost(
-                *line,
-                "with certificates members are authorized by subject and not by address",
-            ),
-            (Some(nets), true) if nets.is_empty() || nets.len() > MOST => lost(
-                *line,
-                &format!(
-                    "the access list `{name}` becomes {} prefixes; 1 to {MOST} are possible",
-                    nets.len()
-                ),
-            ),
-            (Some(nets), true) => authorization = Some(by_addresses(&nets)),
+        match by_list(device.access_lists.get(name), name, pre_shared) {
+            Ok(node) => authorization = Some(node),
+            Err(why) => notes.add(device.source, *line, Weight::Lost, format!("{why}; {OPEN}")),
         }
     } else if let Some((line, _)) = by_address {
-        notes.add(
-            device.source,
-            *line,
-            Weight::Changed,
-            "members are authorized by identity alone, no longer by address as well",
-        );
+        let message = "members are authorized by identity alone, no longer by address as well";
+        notes.add(device.source, *line, Weight::Changed, message);
     }
+    let authentication = if pre_shared {
+        by_pre_shared_key(&plan.name)
+    } else {
+        mode("Certificate")
+    };
     Access {
-        pre_shared,
+        authentication,
         identity,
         authorization,
+    }
+}
+
+/// `identity` and `authorization` for the `crypto identity` of this name, or why there are none.
+fn by_identity(
+    found: Option<&CryptoIdentity>,
+    name: &str,
+    pre_shared: bool,
+) -> Result<(&'static str, Node), String> {
+    let missing = || format!("there is no `crypto identity {name}` in this configuration");
+    let found = found.ok_or_else(missing)?;
+    match (pre_shared, &found.domain) {
+        (false, None) => {
+            let unfit = "its attributes cannot be written as patterns of subjects";
+            let subjects = Node::texts(subjects(found).ok_or(unfit)?);
+            Ok(("DistinguishedName", mode("Certificate").with("subjects", subjects)))
+        }
+        (true, Some(domain)) if domain.len() <= 250 && !domain.is_empty() => {
+            let names = Node::texts([domain.clone(), format!("*.{domain}")]);
+            Ok(("Hostname", mode("PreSharedKey").with("hostnames", names)))
+        }
+        _ => Err("members are authorized by subject with certificates, and by name or address with pre-shared keys".into()),
+    }
+}
+
+/// `authorization` for the access list of this name, or why there is none.
+fn by_list(list: Option<&AccessList>, name: &str, pre_shared: bool) -> Result<Node, String> {
+    let missing = || format!("there is no access list `{name}` in this configuration");
+    let nets = allowed(list.ok_or_else(missing)?);
+    match nets.len() {
+        _ if !pre_shared => {
+            Err("with certificates members are authorized by subject and not by address".into())
+        }
+        1..=MOST => Ok(by_addresses(&nets)),
+        count => Err(format!(
+            "the access list `{name}` becomes {count} prefixes; 1 to {MOST} are possible"
+        )),
     }
 }
 
@@ -196,31 +176,17 @@ pub(super) fn allowed(list: &AccessList) -> Vec<IpNet> {
 /// Patterns of subjects that have all of the attributes, in this order. `None` when there is none, or when there would
 /// be too many patterns.
 fn subjects(identity: &CryptoIdentity) -> Option<Vec<String>> {
-    let attributes: Vec<String> = identity
-        .attributes
-        .iter()
-        .filter_map(|attribute| {
-            let (name, value) = attribute.split_once('=')?;
-            Some(format!(
-                "{}={}",
-                name.trim().to_ascii_uppercase(),
-                value.trim()
-            ))
-        })
+    let written = identity.attributes.iter();
+    let attributes: Vec<String> = written
+        .filter_map(|attribute| attribute.split_once('='))
+        .map(|(name, value)| format!("{}={}", name.trim().to_ascii_uppercase(), value.trim()))
         .collect();
     let (first, rest) = attributes.split_first()?;
     // A `*` between commas must not reach into a value: `OU=A` is not `OU=AB`.
     let mut patterns = vec![first.clone(), format!("*,{first}")];
     for attribute in rest {
-        patterns = patterns
-            .iter()
-            .flat_map(|pattern| {
-                [
-                    format!("{pattern},{attribute}"),
-                    format!("{pattern},*,{attribute}"),
-                ]
-            })
-            .collect();
+        let longer = |pattern| [",", ",*,"].map(|gap| format!("{pattern}{gap}{attribute}"));
+        patterns = patterns.into_iter().flat_map(longer).collect();
         if patterns.len() > MOST {
             return None;
         }

@@ -7,7 +7,7 @@ use super::name::Names;
 use super::portions::{self, Room};
 use super::rules::{self, GroupRule};
 use super::timing;
-use crate::import::cisco_ios::device::{Association, Device, Group, Replay, Server};
+use crate::import::cisco_ios::device::{Association, Device, Replay, TransformSet};
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::cisco_ios::rule::{self, Role};
 use crate::import::yaml::Node;
@@ -20,12 +20,8 @@ const STEP: u32 = 100;
 const LARGEST_ORDER: u32 = 10_000;
 
 /// The SecurityAssociations of a group.
-pub(super) fn nodes(
-    plan: &Plan<'_>,
-    (device, group, server): (&Device, &Group, &Server),
-    names: &mut Names,
-    notes: &mut Notes,
-) -> Vec<Node> {
+pub(super) fn nodes(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes) -> Vec<Node> {
+    let (device, group, server) = plan.first();
     let mut nodes = Vec::new();
     let mut orders = BTreeSet::new();
     if server.associations.is_empty() {
@@ -65,7 +61,9 @@ pub(super) fn nodes(
             );
             notes.add(device.source, association.line, Weight::Changed, message);
         }
-        let settings = settings(device, association, notes);
+        let transform = Node::fields().with("encryption", encryption(device, association, notes));
+        let (seconds, kilobytes) = timing::of_association(device, association, notes);
+        let anti_replay = anti_replay(device, association, notes);
         for portion in &portions {
             let Some(order) = order(association.number, &mut orders) else {
                 let message =
@@ -75,18 +73,15 @@ pub(super) fn nodes(
             };
             let base: String = plan.name.chars().take(45).collect();
             let name = names.unique(&format!("{base}-sa-{}", association.number), 63);
-            let mut spec = Node::fields()
-                .with("groupRef", Node::fields().with("name", plan.name.as_str()))
-                .with("order", i64::from(order));
-            for (field, node) in settings.clone() {
-                spec = spec.with(field, node);
-            }
-            let rules = Node::List(rules::rule_nodes(&list, portion));
-            nodes.push(super::group::object(
-                "SecurityAssociation",
-                &name,
-                spec.with("rules", rules),
-            ));
+            let spec = Node::fields()
+                .with("groupRef", Node::named(plan.name.as_str()))
+                .with("order", i64::from(order))
+                .with("transform", transform.clone())
+                .with_some("lifetimeSeconds", seconds)
+                .with_some("lifetimeKilobytes", kilobytes)
+                .with("antiReplay", anti_replay.clone())
+                .with("rules", rules::rule_nodes(&list, portion));
+            nodes.push(super::group::object("SecurityAssociation", &name, spec));
         }
     }
     nodes
@@ -136,19 +131,8 @@ fn order(number: u32, taken: &mut BTreeSet<u32>) -> Option<u32> {
     Some(order)
 }
 
-/// Cipher, lifetimes and protection against replays.
-fn settings(
-    device: &Device,
-    association: &Association,
-    notes: &mut Notes,
-) -> Vec<(&'static str, Node)> {
-    let mut settings = Vec::new();
-    let encryption = encryption(device, association, notes);
-    settings.push(("transform", Node::fields().with("encryption", encryption)));
-    let (seconds, kilobytes) = timing::of_association(device, association, notes);
-    settings.extend(seconds.map(|value| ("lifetimeSeconds", Node::Number(value))));
-    settings.extend(kilobytes.map(|value| ("lifetimeKilobytes", Node::Number(value))));
-    let replay = match replay(device, association) {
+fn anti_replay(device: &Device, association: &Association, notes: &mut Notes) -> Node {
+    match replay(device, association) {
         Replay::Disabled => Node::fields().with("mode", "Disabled"),
         Replay::Counter => Node::fields().with("mode", "Counter"),
         Replay::Time(window) => {
@@ -166,9 +150,7 @@ fn settings(
                 node.with("windowMilliseconds", within)
             }
         }
-    };
-    settings.push(("antiReplay", replay));
-    settings
+    }
 }
 
 /// How an association is protected against replays.
@@ -181,6 +163,25 @@ pub(super) fn replay(device: &Device, association: &Association) -> Replay {
     })
 }
 
+/// The transform set of an association, or the line where the way to it ends, and why.
+fn transform_set<'a>(
+    device: &'a Device,
+    association: &Association,
+) -> Result<&'a TransformSet, (usize, String)> {
+    let Some((line, name)) = &association.profile else {
+        let why = format!("`sa ipsec {}` has no profile", association.number);
+        return Err((association.line, why));
+    };
+    let Some(profile) = device.ipsec_profiles.get(name) else {
+        let why = format!("there is no IPsec profile `{name}` in this configuration");
+        return Err((*line, why));
+    };
+    let set = profile.transform_set.as_ref();
+    let why = format!("the transform set of profile `{name}` is not in this configuration");
+    set.and_then(|set| device.transform_sets.get(set))
+        .ok_or((profile.line, why))
+}
+
 /// The cipher of an association's transform set. Everything becomes a cipher that encrypts and authenticates.
 pub(super) fn encryption(
     device: &Device,
@@ -188,84 +189,44 @@ pub(super) fn encryption(
     notes: &mut Notes,
 ) -> &'static str {
     const STRONGEST: &str = "AES256GCM";
-    let mut lost = |line, message: String| {
-        notes.add(device.source, line, Weight::Lost, message);
-        STRONGEST
-    };
-    let Some((line, name)) = &association.profile else {
-        return lost(
-            association.line,
-            format!(
-                "`sa ipsec {}` has no profile; the cipher is {STRONGEST}",
-                association.number
-            ),
-        );
-    };
-    let Some(profile) = device.ipsec_profiles.get(name) else {
-        return lost(
-            *line,
-            format!(
-                "there is no IPsec profile `{name}` in this configuration; the cipher is {STRONGEST}"
-            ),
-        );
-    };
-    let set = profile
-        .transform_set
-        .as_ref()
-        .and_then(|set| device.transform_sets.get(set));
-    let Some(set) = set else {
-        return lost(
-            profile.line,
-            format!(
-                "the transform set of profile `{name}` is not in this configuration; the cipher is {STRONGEST}"
-            ),
-        );
+    let set = match transform_set(device, association) {
+        Ok(set) => set,
+        Err((line, why)) => {
+            let message = format!("{why}; the cipher is {STRONGEST}");
+            notes.add(device.source, line, Weight::Lost, message);
+            return STRONGEST;
+        }
     };
     let words: Vec<&str> = set.transforms.iter().map(String::as_str).collect();
     let after = |keyword: &str| {
         let at = words.iter().position(|word| *word == keyword)?;
         Some(words.get(at + 1).copied().unwrap_or_default())
     };
-    let (cipher, change) = match (after("esp-gcm"), after("esp-aes")) {
-        (Some("256"), _) => (STRONGEST, None),
-        (Some("192"), _) => (STRONGEST, Some("there is no key of 192 bits")),
-        (Some(_), _) => ("AES128GCM", None),
-        (None, Some("256")) => (
-            STRONGEST,
-            Some("CBC and a hash become GCM, which does both"),
-        ),
-        (None, Some("192")) => (
-            STRONGEST,
-            Some("CBC and a hash become GCM, which has no key of 192 bits"),
-        ),
-        (None, Some(_)) => (
-            "AES128GCM",
-            Some("CBC and a hash become GCM, which does both"),
-        ),
-        (None, None) if words.contains(&"esp-null") || words.contains(&"esp-gmac") => (
-            STRONGEST,
-            Some("packets that are only authenticated do not exist here: they are encrypted too"),
-        ),
-        (None, None) => (
-            STRONGEST,
-            Some("the cipher is not offered, a strong one takes its place"),
-        ),
+    let sizes = (after("esp-gcm"), after("esp-aes"));
+    let cipher = match sizes.0.or(sizes.1) {
+        Some("256" | "192") | None => STRONGEST,
+        Some(_) => "AES128GCM",
     };
+    let change = match sizes {
+        (Some("192"), _) => Some("there is no key of 192 bits"),
+        (Some(_), _) => None,
+        (None, Some("192")) => Some("CBC and a hash become GCM, which has no key of 192 bits"),
+        (None, Some(_)) => Some("CBC and a hash become GCM, which does both"),
+        (None, None) if words.contains(&"esp-null") || words.contains(&"esp-gmac") => {
+            Some("packets that are only authenticated do not exist here: they are encrypted too")
+        }
+        (None, None) => Some("the cipher is not offered, a strong one takes its place"),
+    };
+    let written = words.join(" ");
     if let Some(why) = change {
-        let message = format!(
-            "`{}`: the cipher becomes {cipher}: {why}",
-            set.transforms.join(" ")
-        );
+        let message = format!("`{written}`: the cipher becomes {cipher}: {why}");
         notes.add(device.source, set.line, Weight::Changed, message);
     }
     if words
         .iter()
         .any(|word| word.starts_with("ah-") || *word == "comp-lzs")
     {
-        let message = format!(
-            "`{}`: AH and compression are not offered",
-            set.transforms.join(" ")
-        );
+        let message = format!("`{written}`: AH and compression are not offered");
         notes.add(device.source, set.line, Weight::Lost, message);
     }
     cipher

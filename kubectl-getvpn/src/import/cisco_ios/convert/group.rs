@@ -2,12 +2,12 @@
 
 use std::net::IpAddr;
 
-use super::timing::Timing;
+use super::timing::{self, Timing};
 use super::{Plan, access, registration};
 use crate::import::cisco_ios::address;
 use crate::import::cisco_ios::device::{Device, Group, GroupIdentity, Server};
 use crate::import::cisco_ios::note::{Notes, Weight};
-use crate::import::yaml::{Entry, Node};
+use crate::import::yaml::Node;
 
 /// Most key servers of a group.
 pub(super) const MOST_KEY_SERVERS: usize = 8;
@@ -17,7 +17,7 @@ pub(super) fn object(kind: &'static str, name: &str, spec: Node) -> Node {
     Node::fields()
         .with("apiVersion", format!("{}/{}", crds::GROUP, crds::VERSION))
         .with("kind", kind)
-        .with("metadata", Node::fields().with("name", name))
+        .with("metadata", Node::named(name))
         .with("spec", spec)
 }
 
@@ -42,13 +42,9 @@ pub(super) fn addresses(plan: &Plan<'_>, notes: &mut Notes) -> Vec<Option<IpAddr
     addresses
 }
 
-pub(super) fn node(
-    plan: &Plan<'_>,
-    devices: &[Device],
-    timing: &Timing,
-    notes: &mut Notes,
-) -> Node {
-    let (device, group, server) = plan.first();
+pub(super) fn node(plan: &Plan<'_>, devices: &[Device], notes: &mut Notes) -> Node {
+    let (device, _, server) = plan.first();
+    let timing = timing::decide(device, server, notes);
     if let Some((line, label)) = &server.signing_key {
         let message = format!(
             "the RSA key `{label}` is not in a configuration; the key servers make one of 3072 bits (`kubectl getvpn rsa import {} --file FILE --label LABEL` brings one along)",
@@ -56,37 +52,22 @@ pub(super) fn node(
         );
         notes.add(device.source, *line, Weight::Hint, message);
     }
-    let access = access::decide(device, server, notes);
-    let members: Vec<&Device> = devices
-        .iter()
-        .filter(|other| {
-            other
-                .groups
-                .iter()
-                .any(|it| it.server.is_none() && it.identity == Some(plan.identity))
-        })
-        .collect();
+    let access = access::decide(plan, notes);
+    let joins = |it: &Group| it.server.is_none() && it.identity == Some(plan.identity);
+    let is_member = |device: &&Device| device.groups.iter().any(joins);
+    let members: Vec<&Device> = devices.iter().filter(is_member).collect();
     let several = plan.addresses.len() > 1;
-    let spec = Node::fields()
-        .with("groupID", group_id(plan, device, group, notes))
-        .with("description", description(device, group))
-        .with_some("direction", server.receive_only.then_some("ReceiveOnly"))
-        .with("keyServers", key_servers(plan, device, notes))
-        .with("authentication", access.authentication(&plan.name))
+    let spec = begun(plan, notes)
+        .with("keyServers", key_servers(plan, notes))
+        .with("authentication", access.authentication)
         .with_some("identity", access.identity)
         .with_some("authorization", access.authorization)
         .with_some(
             "registration",
             registration::node(device, &members, several, notes),
         )
-        .with_some(
-            "traffic",
-            Node::fields()
-                .with_some("lifetimeSeconds", timing.traffic_seconds)
-                .with_some("lifetimeKilobytes", timing.traffic_kilobytes)
-                .unless_empty(),
-        )
-        .with("rekey", rekey(device, server, timing, notes));
+        .with_some("traffic", traffic(Node::fields(), &timing).unless_empty())
+        .with("rekey", rekey(device, server, &timing, notes));
     object("GetVpnGroup", &plan.name, spec)
 }
 
@@ -99,7 +80,9 @@ pub(super) fn number(identity: GroupIdentity) -> u32 {
     number & 0x7fff_ffff
 }
 
-pub(super) fn group_id(plan: &Plan<'_>, device: &Device, group: &Group, notes: &mut Notes) -> i64 {
+/// The first fields of the `spec`: number, description and direction.
+pub(super) fn begun(plan: &Plan<'_>, notes: &mut Notes) -> Node {
+    let (device, group, server) = plan.first();
     let what = match plan.identity {
         GroupIdentity::Number(number) => number.to_string(),
         GroupIdentity::Address(address) => address.to_string(),
@@ -111,18 +94,24 @@ pub(super) fn group_id(plan: &Plan<'_>, device: &Device, group: &Group, notes: &
         );
         notes.add(device.source, group.line, Weight::Changed, message);
     }
-    i64::from(id)
-}
-
-pub(super) fn description(device: &Device, group: &Group) -> String {
     let text = match &device.hostname {
         Some(host) => format!("Imported from group {} of {host}", group.name),
         None => format!("Imported from group {}", group.name),
     };
-    text.chars().take(250).collect()
+    Node::fields()
+        .with("groupID", i64::from(id))
+        .with("description", text.chars().take(250).collect::<String>())
+        .with_some("direction", server.receive_only.then_some("ReceiveOnly"))
 }
 
-fn key_servers(plan: &Plan<'_>, device: &Device, notes: &mut Notes) -> Node {
+/// `traffic` with the lifetimes that were set.
+pub(super) fn traffic(node: Node, timing: &Timing) -> Node {
+    node.with_some("lifetimeSeconds", timing.traffic_seconds)
+        .with_some("lifetimeKilobytes", timing.traffic_kilobytes)
+}
+
+fn key_servers(plan: &Plan<'_>, notes: &mut Notes) -> Node {
+    let (device, _, first) = plan.first();
     let mut priorities = Vec::new();
     for (server_device, _, server) in &plan.servers {
         let ordinal = plan
@@ -147,8 +136,7 @@ fn key_servers(plan: &Plan<'_>, device: &Device, notes: &mut Notes) -> Node {
         let message = format!(
             "priorities of {unknown} more key servers are in their own configurations; import those together with this one, or set `keyServers.priorities`"
         );
-        let line = plan.servers.first().map_or(0, |(_, _, server)| server.line);
-        notes.add(device.source, line, Weight::Hint, message);
+        notes.add(device.source, first.line, Weight::Hint, message);
     }
     let priorities = priorities.into_iter().map(|(ordinal, priority)| {
         Node::fields()
@@ -190,11 +178,7 @@ pub(super) fn rekey(device: &Device, server: &Server, timing: &Timing, notes: &m
             .with("attempts", attempts)
             .with("periodSeconds", period)
     });
-    let transport: Entry = if multicast.is_some() {
-        "Multicast".into()
-    } else {
-        "Unicast".into()
-    };
+    let transport = multicast.as_ref().map_or("Unicast", |_| "Multicast");
     Node::fields()
         .with("transport", transport)
         .with_some("multicast", multicast)
@@ -209,21 +193,19 @@ fn multicast(device: &Device, server: &Server, notes: &mut Notes) -> Option<Node
         notes.add(device.source, line, Weight::Changed, message);
         None
     };
-    let Some((line, name)) = &server.rekey_address else {
-        if !server.unicast {
-            return changed(
-                server.line,
-                "rekeys are multicast, but there is no `rekey address`; they go by unicast",
-            );
+    let (line, name) = match (&server.rekey_address, server.unicast) {
+        (Some(address), false) => address,
+        (None, true) => return None,
+        (None, false) => {
+            let message =
+                "rekeys are multicast, but there is no `rekey address`; they go by unicast";
+            return changed(server.line, message);
         }
-        return None;
+        (Some((line, _)), true) => {
+            let message = "rekeys go by unicast, their multicast address is not needed";
+            return changed(*line, message);
+        }
     };
-    if server.unicast {
-        return changed(
-            *line,
-            "rekeys go by unicast, their multicast address is not needed",
-        );
-    }
     let entry = device
         .access_lists
         .get(name)

@@ -3,12 +3,12 @@
 use super::Plan;
 use super::name::{self, Names};
 use super::routers;
-use super::rules::{self};
+use super::rules;
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, Interface};
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::cisco_ios::rule::{self, Role, Rule};
 use crate::import::cisco_ios::running::interface_name;
-use crate::import::yaml::{Entry, Node};
+use crate::import::yaml::Node;
 
 /// Most interfaces, and most flows of a list.
 const MOST_INTERFACES: usize = 8;
@@ -48,9 +48,7 @@ pub(super) fn nodes(
             continue;
         }
         joined.push(&group.name);
-        if let Some(node) = member(device, group, map, plans, names, notes) {
-            nodes.push(node);
-        }
+        nodes.extend(member(device, group, map, plans, names, notes));
     }
     if joined.len() > 1 {
         let message = "this member takes part in several groups: the one whose GroupMember comes first in its configuration decides first";
@@ -132,13 +130,13 @@ fn member(
     let (failure_mode, fail_closed) = failure(
         device,
         map,
-        bypass.as_ref(),
+        bypass.is_some(),
         beside_routers.is_some(),
         notes,
     );
-    let spec = Node::fields().with("groupRef", Node::fields().with("name", group_name));
+    let spec = Node::fields().with("groupRef", Node::named(group_name));
     let spec = interface_fields(spec, device, group, map, &interfaces, notes)
-        .with_some("bypass", bypass.map(Node::List))
+        .with_some("bypass", bypass)
         .with("failureMode", failure_mode)
         .with_some("failClosed", fail_closed)
         .with_some(
@@ -176,26 +174,19 @@ fn interface_fields(
     let interfaces = interfaces.get(..MOST_INTERFACES).unwrap_or(interfaces);
     let ours = |index: usize| format!("eth{index}");
     for (index, interface) in interfaces.iter().enumerate() {
-        add(
-            interface.line,
-            Weight::Hint,
-            format!(
-                "interface {} is called {} here; write the name it has on the host",
-                interface.name,
-                ours(index)
-            ),
-        );
+        let (name, here) = (&interface.name, ours(index));
+        let message =
+            format!("interface {name} is called {here} here; write the name it has on the host");
+        add(interface.line, Weight::Hint, message);
         if let Some((line, vrf)) = &interface.vrf {
             let message = format!(
-                "interface {} is in VRF {vrf}: members know one routing table only, VRF-aware GET VPN is not offered",
-                interface.name
+                "interface {name} is in VRF {vrf}: members know one routing table only, VRF-aware GET VPN is not offered"
             );
             add(*line, Weight::Lost, message);
         }
         if let Some(line) = interface.tunnel_protection {
             let message = format!(
-                "interface {} is protected as a tunnel already; GET VPN over DMVPN is not offered",
-                interface.name
+                "interface {name} is protected as a tunnel already; GET VPN over DMVPN is not offered"
             );
             add(line, Weight::Lost, message);
         }
@@ -218,12 +209,9 @@ fn interface_fields(
         );
         add(*line, Weight::Changed, message);
     }
-    let local = match position {
-        Some(index) => Some(ours(index)),
-        None => (interfaces.len() > 1).then(|| ours(0)),
-    };
+    let local = (interfaces.len() > 1).then(|| ours(position.unwrap_or(0)));
     spec.with("interfaces", Node::texts((0..interfaces.len()).map(ours)))
-        .with_some("localInterface", local.filter(|_| interfaces.len() > 1))
+        .with_some("localInterface", local)
 }
 
 /// The flows that a list leaves unencrypted.
@@ -260,7 +248,7 @@ fn flows(
     list: Option<&(usize, String)>,
     fail_close: bool,
     notes: &mut Notes,
-) -> Option<Vec<Entry>> {
+) -> Option<Node> {
     let flows = clear_rules(device, list, fail_close, notes);
     let (_, name) = list?;
     let name = if name.starts_with(|c: char| c.is_ascii_digit()) {
@@ -268,15 +256,14 @@ fn flows(
     } else {
         name.clone()
     };
-    let nodes = rules::flow_nodes(&name, &flows);
-    (!nodes.is_empty()).then_some(nodes)
+    rules::flow_nodes(&name, &flows)
 }
 
 /// What happens without keys.
 fn failure(
     device: &Device,
     map: &CryptoMap,
-    bypass: Option<&Vec<Entry>>,
+    has_bypass: bool,
     beside_routers: bool,
     notes: &mut Notes,
 ) -> (&'static str, Option<Node>) {
@@ -288,9 +275,9 @@ fn failure(
                 notes.add(device.source, fail_close.line, Weight::Hint, message);
             }
             // IOS compares the fail-close list whatever the member's own list says.
-            let local = bypass.is_some().then_some("Exclude");
+            let local = has_bypass.then_some("Exclude");
             let node = Node::fields()
-                .with_some("allowClear", allow.map(Node::List))
+                .with_some("allowClear", allow)
                 .with_some("localBypass", local)
                 .unless_empty();
             ("FailClosed", node)
@@ -318,12 +305,8 @@ fn key_server_order(
 ) -> Option<Node> {
     let mut order: Vec<i64> = Vec::new();
     for (line, address) in &group.key_servers {
-        let ordinal = plan
-            .addresses
-            .iter()
-            .position(|known| *known == Some(*address))
-            .and_then(|ordinal| i64::try_from(ordinal).ok());
-        match ordinal {
+        let mut known = (0..).zip(&plan.addresses);
+        match known.find_map(|(ordinal, it)| (*it == Some(*address)).then_some(ordinal)) {
             Some(ordinal) if !order.contains(&ordinal) => order.push(ordinal),
             Some(_) => {}
             None => {
@@ -332,9 +315,6 @@ fn key_server_order(
             }
         }
     }
-    let usual = order
-        .iter()
-        .zip(0..)
-        .all(|(ordinal, index)| *ordinal == index);
+    let usual = (0..).zip(&order).all(|(index, ordinal)| *ordinal == index);
     (!usual).then(|| Node::list(order.into_iter().map(Node::Number)))
 }

@@ -49,15 +49,8 @@ pub(super) fn objects(devices: &[Device], notes: &mut Notes) -> Vec<Node> {
     let mut associations = Vec::new();
     let mut names = Names::default();
     for plan in &plans {
-        let (device, group, server) = plan.first();
-        let timing = timing::decide(device, server, notes);
-        objects.push(group::node(plan, devices, &timing, notes));
-        associations.extend(association::nodes(
-            plan,
-            (device, group, server),
-            &mut names,
-            notes,
-        ));
+        objects.push(group::node(plan, devices, notes));
+        associations.extend(association::nodes(plan, &mut names, notes));
     }
     objects.append(&mut associations);
     let mut names = Names::default();
@@ -139,12 +132,10 @@ pub(super) fn judged(import: &Import) -> Vec<Note> {
         let Ok(validated) = &judged.outcome else {
             continue;
         };
-        notes.extend(validated.warnings.iter().map(|(name, warning)| {
-            note(
-                Weight::Hint,
-                format!("SecurityAssociation `{name}`: {warning}"),
-            )
-        }));
+        for (name, warning) in &validated.warnings {
+            let message = format!("SecurityAssociation `{name}`: {warning}");
+            notes.push(note(Weight::Hint, message));
+        }
         if let Err(error) = policy::build(validated) {
             notes.push(note(Weight::Lost, error.to_string()));
         }

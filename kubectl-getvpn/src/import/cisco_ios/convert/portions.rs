@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use ipnet::IpNet;
 
 use super::rules::GroupRule;
-use crate::import::cisco_ios::address;
 use crate::import::cisco_ios::rule::Rule;
 
 /// Rules one object may have, less one for the rule that keeps multicast rekeys unencrypted.
@@ -118,19 +117,16 @@ fn few_packets(all: &[Rule]) -> Option<GroupRule> {
                 ..permit.clone()
             })
             .find(|rule| !denies.iter().any(|deny| deny.overlaps(rule)))
-            .map(|rule| GroupRule {
-                one_way: !rule.is_symmetric() && !rule.is_multicast(),
-                rule,
-            })
+            .map(GroupRule::alone)
     })
 }
 
 /// A few hosts of a prefix, from its end.
 fn hosts(net: IpNet) -> impl Iterator<Item = IpNet> {
-    let last = address::host(net.broadcast());
+    let last = IpNet::from(net.broadcast());
     let halves = (net.prefix_len()..net.max_prefix_len())
         .filter_map(move |length| net.subnets(length.saturating_add(1)).ok()?.next())
-        .map(|half| address::host(half.broadcast()));
+        .map(|half| IpNet::from(half.broadcast()));
     std::iter::once(last).chain(halves).take(12)
 }
 

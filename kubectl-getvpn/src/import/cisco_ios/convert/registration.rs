@@ -1,6 +1,6 @@
 //! IKE policies as the proposals and lifetimes of registration.
 
-use crate::import::cisco_ios::device::{Device, IkePolicy};
+use crate::import::cisco_ios::device::Device;
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::yaml::Node;
 
@@ -19,30 +19,17 @@ pub(super) fn node(
 ) -> Option<Node> {
     let proposals = proposals(device, notes);
     let lifetime = |device: &Device| {
-        device
-            .ike
-            .policies
-            .iter()
-            .find_map(|policy| Some((policy.line, policy.lifetime?)))
+        let mut policies = device.ike.policies.iter();
+        policies.find_map(|it| Some((it.line, it.lifetime?.clamp(SECONDS.0, SECONDS.1))))
     };
-    let own = lifetime(device);
-    let key_server = own.map_or(DEFAULT_KEY_SERVER, |(_, seconds)| {
-        seconds.clamp(SECONDS.0, SECONDS.1)
-    });
+    let (line, key_server) = lifetime(device).unwrap_or((0, DEFAULT_KEY_SERVER));
     let of_members = members.iter().find_map(|member| lifetime(member));
-    let mut member = of_members.map_or(DEFAULT_MEMBER, |(_, seconds)| {
-        seconds.clamp(SECONDS.0, SECONDS.1)
-    });
+    let mut member = of_members.map_or(DEFAULT_MEMBER, |(_, seconds)| seconds);
     if several && member > key_server {
         let message = format!(
             "members keep the association of a registration {key_server} s, not longer than the key servers"
         );
-        notes.add(
-            device.source,
-            own.map_or(0, |(line, _)| line),
-            Weight::Changed,
-            message,
-        );
+        notes.add(device.source, line, Weight::Changed, message);
         member = key_server;
     }
     Node::fields()
@@ -67,7 +54,7 @@ fn proposals(device: &Device, notes: &mut Notes) -> Vec<Node> {
             Some(20) => "ECP384",
             Some(31) => "X25519",
             other => {
-                let group = other.map_or_else(|| "1".to_owned(), |group| group.to_string());
+                let group = other.unwrap_or(1);
                 let message = format!(
                     "Diffie-Hellman group {group} is not offered; registration uses X25519 with ML-KEM-768, X25519 or P-384"
                 );
@@ -75,8 +62,24 @@ fn proposals(device: &Device, notes: &mut Notes) -> Vec<Node> {
                 continue;
             }
         };
-        let prf = prf(policy);
-        cipher(device, policy, notes);
+        let mut changed = |message| notes.add(device.source, policy.line, Weight::Changed, message);
+        let was = policy.encryption.as_deref().unwrap_or("des");
+        if was != "aes-gcm-256" {
+            changed(format!(
+                "`encryption {was}`: registration is encrypted with AES-256-GCM"
+            ));
+        }
+        let prf = match policy.hash.as_deref().unwrap_or("sha") {
+            "sha256" => "SHA256",
+            "sha384" => "SHA384",
+            "sha512" => "SHA512",
+            was => {
+                changed(format!(
+                    "`hash {was}`: the pseudorandom function is HMAC with SHA-384"
+                ));
+                "SHA384"
+            }
+        };
         if !proposals.contains(&(prf, group)) {
             proposals.push((prf, group));
         }
@@ -91,26 +94,4 @@ fn proposals(device: &Device, notes: &mut Notes) -> Vec<Node> {
                 .with("dhGroup", group)
         })
         .collect()
-}
-
-fn prf(policy: &IkePolicy) -> &'static str {
-    match policy.hash.as_deref() {
-        Some("sha512") => "SHA512",
-        Some("sha256") => "SHA256",
-        _ => "SHA384",
-    }
-}
-
-fn cipher(device: &Device, policy: &IkePolicy, notes: &mut Notes) {
-    let same = matches!(policy.encryption.as_deref(), Some("aes-gcm-256"));
-    if !same {
-        let was = policy.encryption.as_deref().unwrap_or("des");
-        let message = format!("`encryption {was}`: registration is encrypted with AES-256-GCM");
-        notes.add(device.source, policy.line, Weight::Changed, message);
-    }
-    if !matches!(policy.hash.as_deref(), Some("sha256" | "sha384" | "sha512")) {
-        let was = policy.hash.as_deref().unwrap_or("sha");
-        let message = format!("`hash {was}`: the pseudorandom function is HMAC with SHA-384");
-        notes.add(device.source, policy.line, Weight::Changed, message);
-    }
 }

@@ -1,12 +1,13 @@
 //! Rules of a key server's lists, and the flows that a member's lists leave unencrypted.
 
 use ipnet::IpNet;
+use operator_core::flow::port_words;
 
 use super::name::Names;
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::cisco_ios::port::{TCP, UDP};
 use crate::import::cisco_ios::rule::Rule;
-use crate::import::yaml::{Entry, Node};
+use crate::import::yaml::Node;
 
 /// A rule of a security association, and whether the way back is added by itself.
 pub(super) struct GroupRule {
@@ -16,10 +17,15 @@ pub(super) struct GroupRule {
 }
 
 impl GroupRule {
+    /// The rule without its way back.
+    pub(super) fn alone(rule: Rule) -> Self {
+        let one_way = rule.has_way_back();
+        Self { rule, one_way }
+    }
+
     /// Rules the key servers will make of it.
     pub(super) fn size(&self) -> usize {
-        let both = !self.one_way && !self.rule.is_symmetric() && !self.rule.is_multicast();
-        1 + usize::from(both)
+        1 + usize::from(!self.one_way && self.rule.has_way_back())
     }
 }
 
@@ -28,11 +34,8 @@ pub(super) fn joined(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<
     let all = rules.clone();
     let mut joined: Vec<GroupRule> = Vec::new();
     for rule in rules {
-        if rule.is_symmetric() || rule.is_multicast() {
-            joined.push(GroupRule {
-                rule,
-                one_way: false,
-            });
+        if !rule.has_way_back() {
+            joined.push(GroupRule::alone(rule));
             continue;
         }
         if let Some(last) = joined.last_mut()
@@ -49,10 +52,7 @@ pub(super) fn joined(rules: Vec<Rule>, source: usize, notes: &mut Notes) -> Vec<
             );
             notes.add(source, rule.line, Weight::Hint, message);
         }
-        joined.push(GroupRule {
-            rule,
-            one_way: true,
-        });
+        joined.push(GroupRule::alone(rule));
     }
     joined
 }
@@ -107,27 +107,16 @@ pub(super) fn clear_flows(
 }
 
 /// What a rule and a flow have in common. `any` is written as a network: it is of one IP version.
-fn common(mut node: Node, rule: &Rule) -> Node {
+fn common(node: Node, rule: &Rule) -> Node {
     let ipv6 = matches!(rule.source, IpNet::V6(_));
     let (word, number) = protocol(rule.protocol, ipv6);
-    let ports = |ranges: &[(u16, u16)]| {
-        Node::texts(ranges.iter().map(|(first, last)| {
-            if first == last {
-                first.to_string()
-            } else {
-                format!("{first}-{last}")
-            }
-        }))
-        .unless_empty()
-    };
-    node = node
-        .with_some("protocol", word)
+    let ports = |ranges: &[(u16, u16)]| Node::texts(port_words(ranges)).unless_empty();
+    node.with_some("protocol", word)
         .with_some("protocolNumber", number.map(i64::from))
         .with("source", rule.source.to_string())
         .with("destination", rule.destination.to_string())
         .with_some("sourcePorts", ports(&rule.source_ports))
-        .with_some("destinationPorts", ports(&rule.destination_ports));
-    node
+        .with_some("destinationPorts", ports(&rule.destination_ports))
 }
 
 /// The word for a protocol, or its number when it has none.
@@ -151,41 +140,30 @@ fn comment(rule: &Rule) -> String {
 
 /// A name for a rule: its list, and its number there.
 fn rule_name(list: &str, rule: &Rule, index: usize, names: &mut Names) -> String {
-    let number = rule.sequence.map_or_else(
-        || (index.saturating_add(1).saturating_mul(10)).to_string(),
-        |number| number.to_string(),
-    );
+    let own = rule.sequence.and_then(|it| usize::try_from(it).ok());
+    let number = own.unwrap_or(index.saturating_add(1).saturating_mul(10));
     let list: String = list.chars().take(40).collect();
     names.unique(&format!("{list}-{number}"), 63)
 }
 
 /// Rules of a security association.
-pub(super) fn rule_nodes(list: &str, rules: &[GroupRule]) -> Vec<Entry> {
+pub(super) fn rule_nodes(list: &str, rules: &[GroupRule]) -> Node {
     let mut names = Names::default();
-    rules
-        .iter()
-        .enumerate()
-        .map(|(index, GroupRule { rule, one_way })| {
-            let action = if rule.permit { "Permit" } else { "Deny" };
-            let node = Node::fields()
-                .with("name", rule_name(list, rule, index, &mut names))
-                .with("action", action);
-            common(node, rule)
-                .with_some("mirror", one_way.then_some("Disabled"))
-                .commented(comment(rule))
-        })
-        .collect()
+    Node::list(rules.iter().enumerate().map(|(index, it)| {
+        let action = if it.rule.permit { "Permit" } else { "Deny" };
+        let node = Node::named(rule_name(list, &it.rule, index, &mut names));
+        common(node.with("action", action), &it.rule)
+            .with_some("mirror", it.one_way.then_some("Disabled"))
+            .commented(comment(&it.rule))
+    }))
 }
 
-/// Flows of a member.
-pub(super) fn flow_nodes(list: &str, flows: &[Rule]) -> Vec<Entry> {
+/// Flows of a member, if there are any.
+pub(super) fn flow_nodes(list: &str, flows: &[Rule]) -> Option<Node> {
     let mut names = Names::default();
-    flows
-        .iter()
-        .enumerate()
-        .map(|(index, rule)| {
-            let node = Node::fields().with("name", rule_name(list, rule, index, &mut names));
-            common(node, rule).commented(comment(rule))
-        })
-        .collect()
+    let nodes = flows.iter().enumerate().map(|(index, rule)| {
+        let node = Node::named(rule_name(list, rule, index, &mut names));
+        common(node, rule).commented(comment(rule))
+    });
+    Node::list(nodes).unless_empty()
 }

@@ -1,15 +1,18 @@
 //! Lifetimes, lead time and repetitions that keep the rules between them.
 
-use crate::import::cisco_ios::device::{Association, Device, IpsecProfile, Server};
+use crate::import::cisco_ios::device::{Association, Device, Lifetimes, Server};
 use crate::import::cisco_ios::note::{Notes, Weight};
 
-/// Limits of the fields, and what holds when nothing is set.
-const TRAFFIC_SECONDS: (i64, i64) = (120, 86_400);
-const KEK_SECONDS: (i64, i64) = (300, 86_400);
-const KILOBYTES: (i64, i64) = (2_560, 4_294_967_295);
-const PERIOD_SECONDS: (i64, i64) = (10, 60);
-const MOST_ATTEMPTS: i64 = 10;
+/// What notes call a field, and its least and greatest value.
+type Limits = (&'static str, i64, i64);
+
+const TRAFFIC_SECONDS: Limits = ("a lifetime", 120, 86_400);
+const KEK_SECONDS: Limits = ("a lifetime of the key encryption key", 300, 86_400);
+const KILOBYTES: Limits = ("a volume", 2_560, 4_294_967_295);
+const PERIOD_SECONDS: Limits = ("a period of repetitions", 10, 60);
+const ATTEMPTS: Limits = ("a number of repetitions", 0, 10);
 const SHORTEST_LEAD: i64 = 10;
+/// What holds when nothing is set.
 const DEFAULT_LEAD: i64 = 120;
 const DEFAULT_TRAFFIC: i64 = 3_600;
 const DEFAULT_KEK: i64 = 86_400;
@@ -51,13 +54,8 @@ impl Timing {
 }
 
 /// Puts a value into its limits, with a note when that changed it.
-fn limited(
-    (line, value): (usize, i64),
-    (least, most): (i64, i64),
-    what: &str,
-    source: usize,
-    notes: &mut Notes,
-) -> i64 {
+fn limited((line, value): (usize, i64), limits: Limits, source: usize, notes: &mut Notes) -> i64 {
+    let (what, least, most) = limits;
     let within = value.clamp(least, most);
     if within != value {
         let message = format!("{what} of {value} becomes {within}; {least} to {most} is possible");
@@ -72,33 +70,25 @@ pub(super) fn of_association(
     association: &Association,
     notes: &mut Notes,
 ) -> (Option<i64>, Option<i64>) {
-    match profile(device, association) {
-        None => (None, None),
-        Some(profile) => (
-            profile
-                .lifetime_seconds
-                .map(|value| limited(value, TRAFFIC_SECONDS, "a lifetime", device.source, notes)),
-            profile
-                .lifetime_kilobytes
-                .map(|value| kilobytes(value, device.source, notes)),
-        ),
-    }
+    let name = association.profile.as_ref();
+    let profile = name.and_then(|(_, name)| device.ipsec_profiles.get(name));
+    let written = profile.map(|it| it.lifetimes).unwrap_or_default();
+    lifetimes(written, device.source, notes)
 }
 
-/// The IPsec profile of an association.
-pub(super) fn profile<'a>(
-    device: &'a Device,
-    association: &Association,
-) -> Option<&'a IpsecProfile> {
-    let (_, name) = association.profile.as_ref()?;
-    device.ipsec_profiles.get(name)
+/// Seconds and kilobytes within their limits.
+fn lifetimes(written: Lifetimes, source: usize, notes: &mut Notes) -> (Option<i64>, Option<i64>) {
+    let seconds = |it| limited(it, TRAFFIC_SECONDS, source, notes);
+    let seconds = written.seconds.map(seconds);
+    let volume = written.kilobytes.map(|it| kilobytes(it, source, notes));
+    (seconds, volume)
 }
 
 fn kilobytes((line, value): (usize, Option<i64>), source: usize, notes: &mut Notes) -> i64 {
     match value {
-        Some(value) => limited((line, value), KILOBYTES, "a volume", source, notes),
+        Some(value) => limited((line, value), KILOBYTES, source, notes),
         None => {
-            let (_, most) = KILOBYTES;
+            let (.., most) = KILOBYTES;
             let message = format!("a key always has a volume; {most} kilobytes is the largest");
             notes.add(source, line, Weight::Changed, message);
             most
@@ -109,12 +99,7 @@ fn kilobytes((line, value): (usize, Option<i64>), source: usize, notes: &mut Not
 /// Decides the times of a group.
 pub(super) fn decide(device: &Device, server: &Server, notes: &mut Notes) -> Timing {
     let source = device.source;
-    let traffic_seconds = device
-        .lifetime_seconds
-        .map(|value| limited(value, TRAFFIC_SECONDS, "a lifetime", source, notes));
-    let traffic_kilobytes = device
-        .lifetime_kilobytes
-        .map(|value| kilobytes(value, source, notes));
+    let (traffic_seconds, traffic_kilobytes) = lifetimes(device.lifetimes, source, notes);
     let own: Vec<Option<i64>> = server
         .associations
         .iter()
@@ -123,24 +108,13 @@ pub(super) fn decide(device: &Device, server: &Server, notes: &mut Notes) -> Tim
     // A default that no association uses takes no part, so it must not be longer than what they use.
     let unused = traffic_seconds.is_none() && !own.is_empty() && own.iter().all(Option::is_some);
     let longest_own = own.iter().flatten().copied().max();
-    let rekey_seconds = server
-        .rekey_lifetime
-        .map_or(DEFAULT_KEK, |(_, value)| value);
+    let (kek_line, rekey_seconds) = server.rekey_lifetime.unwrap_or((server.line, DEFAULT_KEK));
     let traffic_seconds = longest_own
         .filter(|_| unused && rekey_seconds < DEFAULT_TRAFFIC)
         .or(traffic_seconds);
     let traffic = traffic_seconds.unwrap_or(DEFAULT_TRAFFIC);
     let longest = longest_own.map_or(traffic, |longest| longest.max(traffic));
-    let mut kek = server.rekey_lifetime.map_or(DEFAULT_KEK, |value| {
-        limited(
-            value,
-            KEK_SECONDS,
-            "a lifetime of the key encryption key",
-            source,
-            notes,
-        )
-    });
-    let kek_line = server.rekey_lifetime.map_or(server.line, |(line, _)| line);
+    let mut kek = limited((kek_line, rekey_seconds), KEK_SECONDS, source, notes);
     if kek < longest {
         let message = format!(
             "the key encryption key lives {longest} s instead of {kek} s: it may not end before a traffic key"
@@ -148,25 +122,9 @@ pub(super) fn decide(device: &Device, server: &Server, notes: &mut Notes) -> Tim
         notes.add(source, kek_line, Weight::Changed, message);
         kek = longest;
     }
-    let retransmit_line = server.retransmit.map_or(server.line, |(line, ..)| line);
-    let (mut attempts, period) = server.retransmit.map_or((2, 10), |(line, period, number)| {
-        (
-            limited(
-                (line, number),
-                (0, MOST_ATTEMPTS),
-                "a number of repetitions",
-                source,
-                notes,
-            ),
-            limited(
-                (line, period),
-                PERIOD_SECONDS,
-                "a period of repetitions",
-                source,
-                notes,
-            ),
-        )
-    });
+    let (retransmit_line, period, number) = server.retransmit.unwrap_or((server.line, 10, 2));
+    let mut attempts = limited((retransmit_line, number), ATTEMPTS, source, notes);
+    let period = limited((retransmit_line, period), PERIOD_SECONDS, source, notes);
     if SHORTEST_LEAD + attempts * period >= traffic {
         let fitting = ((traffic - SHORTEST_LEAD - 1) / period).max(0);
         let message = format!(

@@ -43,22 +43,16 @@ impl Reader<'_> {
             }
         }
         match (word(0).as_str(), word(1).as_str()) {
-            ("identity", "number") => match line.parse(2) {
-                Some(number) => group.identity = Some(GroupIdentity::Number(number)),
-                None => self.not_understood(line),
-            },
-            ("identity", "address") => match line.words.last().and_then(|word| word.parse().ok()) {
-                Some(address) => group.identity = Some(GroupIdentity::Address(address)),
-                None => self.not_understood(line),
-            },
-            ("server", "local") => {
-                let server = self.server(line);
-                group.server = Some(server);
+            ("identity", "number") if let Some(number) = line.parse(2) => {
+                group.identity = Some(GroupIdentity::Number(number));
             }
-            ("server", "address") => match line.words.last().and_then(|word| word.parse().ok()) {
-                Some(address) => group.key_servers.push((line.line, address)),
-                None => self.not_understood(line),
-            },
+            ("identity", "address") if let Ok(address) = line.last().parse() => {
+                group.identity = Some(GroupIdentity::Address(address));
+            }
+            ("server", "local") => group.server = Some(self.server(line)),
+            ("server", "address") if let Ok(address) = line.last().parse() => {
+                group.key_servers.push((line.line, address));
+            }
             ("server", "hostname") => self.lost(
                 line,
                 "members are told addresses of key servers; in a cluster they learn them by themselves",
@@ -101,19 +95,14 @@ impl Reader<'_> {
                     server.unicast = false;
                 }
                 ("authorization", "address") => {
-                    server.authorization_address = Some((line.line, last(line)));
+                    server.authorization_address = Some(line.reference());
                 }
                 ("authorization", "identity") => {
-                    server.authorization_identity = Some((line.line, last(line)));
+                    server.authorization_identity = Some(line.reference());
                 }
                 ("sa", "receive-only") => server.receive_only = true,
-                ("sa", "ipsec") => {
-                    let association = self.association(line);
-                    server.associations.push(association);
-                }
-                ("address", _) => {
-                    server.address = line.words.last().and_then(|word| word.parse().ok());
-                }
+                ("sa", "ipsec") => server.associations.push(self.association(line)),
+                ("address", _) => server.address = line.last().parse().ok(),
                 ("redundancy", _) => self.redundancy(&mut server, line),
                 ("registration", "interface") => self.lost(
                     line,
@@ -149,59 +138,33 @@ impl Reader<'_> {
     fn rekey(&mut self, server: &mut Server, line: &Statement) {
         match line.word(1).to_ascii_lowercase().as_str() {
             "transport" => server.unicast = line.is(2, "unicast"),
-            "address" => server.rekey_address = Some((line.line, last(line))),
+            "address" => server.rekey_address = Some(line.reference()),
             "lifetime" => {
-                let seconds = line.parse::<i64>(3).and_then(|number| {
-                    if line.is(2, "days") {
-                        number.checked_mul(86_400)
-                    } else {
-                        Some(number)
-                    }
-                });
-                match seconds {
+                let unit = if line.is(2, "days") { 86_400 } else { 1 };
+                match line.parse::<i64>(3).and_then(|it| it.checked_mul(unit)) {
                     Some(seconds) => server.rekey_lifetime = Some((line.line, seconds)),
                     None => self.not_understood(line),
                 }
             }
-            "retransmit" => match line.parse::<i64>(2) {
-                Some(period) => {
-                    let number = line
-                        .after("number")
-                        .and_then(|word| word.parse().ok())
-                        // What IOS takes when the number is left out.
-                        .unwrap_or(2);
-                    server.retransmit = Some((line.line, period, number));
-                    if line
-                        .words
-                        .iter()
-                        .any(|word| word.eq_ignore_ascii_case("periodic"))
-                    {
-                        self.changed(
-                            line,
-                            "a rekey is not repeated for ever; silent members are asked and in the end removed",
-                        );
-                    }
-                }
-                None => self.not_understood(line),
-            },
-            "authentication" => server.signing_key = Some((line.line, last(line))),
-            "algorithm" if self.for_routers => {
-                if !line.starts(&["rekey", "algorithm", "aes", "256"]) {
-                    self.changed(line, "rekeys for routers are encrypted with AES-256-CBC");
+            "retransmit" if let Some(period) = line.parse(2) => {
+                let number = line.find("number").and_then(|at| line.parse(at + 1));
+                // 2 is what IOS takes when the number is left out.
+                server.retransmit = Some((line.line, period, number.unwrap_or(2)));
+                if line.find("periodic").is_some() {
+                    let why = "a rekey is not repeated for ever; silent members are asked and in the end removed";
+                    self.changed(line, why);
                 }
             }
+            "authentication" => server.signing_key = Some(line.reference()),
+            "algorithm" if line.starts(&["rekey", "algorithm", "aes", "256"]) => {}
+            "algorithm" if self.for_routers => {
+                self.changed(line, "rekeys for routers are encrypted with AES-256-CBC");
+            }
+            "algorithm" => self.changed(line, "rekeys are always encrypted with AES-256-GCM"),
+            "sig-hash" if line.is(3, "sha256") => {}
+            "sig-hash" => self.changed(line, "rekeys are signed over SHA-256 (or by Ed25519)"),
             "acknowledgement" if self.for_routers => {
                 server.standard_acknowledgements = line.is(2, "interoperable");
-            }
-            "algorithm" => {
-                if !line.starts(&["rekey", "algorithm", "aes", "256"]) {
-                    self.changed(line, "rekeys are always encrypted with AES-256-GCM");
-                }
-            }
-            "sig-hash" => {
-                if !line.is(3, "sha256") {
-                    self.changed(line, "rekeys are signed over SHA-256 (or by Ed25519)");
-                }
             }
             "acknowledgement" => {
                 self.hint(line, "unicast rekeys are acknowledged as RFC 9838 says");
@@ -219,7 +182,7 @@ impl Reader<'_> {
                     None => self.not_understood(line),
                 }
             } else if line.starts(&["peer", "address"]) {
-                match line.words.last().and_then(|word| word.parse().ok()) {
+                match line.last().parse().ok() {
                     Some(address) => server.peers.push(address),
                     None => self.not_understood(line),
                 }
@@ -245,20 +208,19 @@ impl Reader<'_> {
             if line.is(0, "profile") {
                 association.profile = Some((line.line, line.word(1).to_owned()));
             } else if line.starts(&["match", "address"]) {
-                association.lists.push((line.line, last(line)));
+                association.lists.push(line.reference());
             } else if line.starts(&["no", "replay"]) {
                 association.replay = Some(Replay::Disabled);
             } else if line.starts(&["replay", "counter"]) {
                 association.replay = Some(Replay::Counter);
                 self.hint(line, "the window of counters has a fixed size");
             } else if line.starts(&["replay", "time", "window-size"]) {
-                let window = if line.is(3, "msec") {
-                    line.parse::<i64>(4)
+                let (at, unit) = if line.is(3, "msec") {
+                    (4, 1)
                 } else {
-                    line.parse::<i64>(3)
-                        .and_then(|seconds| seconds.checked_mul(1000))
+                    (3, 1000)
                 };
-                match window {
+                match line.parse::<i64>(at).and_then(|it| it.checked_mul(unit)) {
                     Some(window) => association.replay = Some(Replay::Time(window)),
                     None => self.not_understood(line),
                 }
@@ -272,9 +234,4 @@ impl Reader<'_> {
         }
         association
     }
-}
-
-/// The last word: names follow keywords of which some are optional, such as `ipv4`.
-fn last(line: &Statement) -> String {
-    line.words.last().cloned().unwrap_or_default()
 }

@@ -53,13 +53,7 @@ impl Reader<'_> {
             ..IkePolicy::default()
         };
         for line in &statement.below {
-            let rest = || {
-                line.words
-                    .get(1..)
-                    .unwrap_or_default()
-                    .join(" ")
-                    .to_ascii_lowercase()
-            };
+            let rest = || line.rest(1).join(" ").to_ascii_lowercase();
             match line.word(0).to_ascii_lowercase().as_str() {
                 "encr" | "encryption" => policy.encryption = Some(rest()),
                 "hash" => policy.hash = Some(rest()),
@@ -110,26 +104,21 @@ impl Reader<'_> {
         let Some(line) = remote.next_back() else {
             return;
         };
-        let pre_shared = line.is(2, "pre-share");
+        let (ike, pre_shared) = (&mut self.device.ike, line.is(2, "pre-share"));
         if pre_shared {
-            self.device.ike.pre_shared_keys.push(line.line);
+            ike.pre_shared_keys.push(line.line);
         }
-        self.device
-            .ike
-            .profiles
+        ike.profiles
             .insert(statement.word(3).to_owned(), pre_shared);
     }
 
     /// `crypto ikev2 keyring NAME`: whether there are pre-shared keys.
     pub(super) fn ikev2_keyring(&mut self, statement: &Statement) {
-        let keys = statement
-            .below
-            .iter()
-            .filter(|line| line.is(0, "pre-shared-key"));
-        self.device
-            .ike
-            .pre_shared_keys
-            .extend(keys.map(|line| line.line));
+        for line in &statement.below {
+            if line.is(0, "pre-shared-key") {
+                self.device.ike.pre_shared_keys.push(line.line);
+            }
+        }
     }
 
     /// `crypto isakmp keepalive SECONDS [RETRY] [periodic | on-demand]`.
@@ -141,10 +130,7 @@ impl Reader<'_> {
             line: statement.line,
             seconds,
             retry: statement.parse(4),
-            periodic: statement
-                .words
-                .iter()
-                .any(|word| word.eq_ignore_ascii_case("periodic")),
+            periodic: statement.find("periodic").is_some(),
         });
     }
 
@@ -153,14 +139,11 @@ impl Reader<'_> {
         let mut identity = CryptoIdentity::default();
         for line in &statement.below {
             if line.is(0, "dn") {
-                let attributes = line.words.get(1..).unwrap_or_default().join(" ");
-                identity.attributes.extend(
-                    attributes
-                        .split(',')
-                        .map(str::trim)
-                        .filter(|attribute| attribute.contains('='))
-                        .map(str::to_owned),
-                );
+                let subject = line.rest(1).join(" ");
+                let attributes = subject.split(',').filter(|it| it.contains('='));
+                identity
+                    .attributes
+                    .extend(attributes.map(|it| it.trim().to_owned()));
             } else if line.is(0, "fqdn") {
                 identity.domain = Some(line.word(1).to_owned());
             } else if !line.is(0, "no") && !line.is(0, "description") {

@@ -1,19 +1,16 @@
 //! IPsec: transform sets, profiles and global lifetimes.
 
 use super::Reader;
-use crate::import::cisco_ios::device::{IpsecProfile, TransformSet};
+use crate::import::cisco_ios::device::{IpsecProfile, Lifetimes, TransformSet};
 use crate::import::cisco_ios::statement::Statement;
 
 impl Reader<'_> {
     /// `crypto ipsec transform-set NAME TRANSFORM…`.
     pub(super) fn transform_set(&mut self, statement: &Statement) {
-        let transforms = statement.words.get(4..).unwrap_or_default();
+        let transforms = statement.rest(4).iter();
         let set = TransformSet {
             line: statement.line,
-            transforms: transforms
-                .iter()
-                .map(|word| word.to_ascii_lowercase())
-                .collect(),
+            transforms: transforms.map(|word| word.to_ascii_lowercase()).collect(),
         };
         self.device
             .transform_sets
@@ -43,14 +40,8 @@ impl Reader<'_> {
                     self.changed(line, "only the first transform set is taken");
                 }
             } else if line.starts(&["set", "security-association", "lifetime"]) {
-                match lifetime(line, 3) {
-                    Some(Lifetime::Seconds(seconds)) => {
-                        profile.lifetime_seconds = Some((line.line, seconds));
-                    }
-                    Some(Lifetime::Kilobytes(kilobytes)) => {
-                        profile.lifetime_kilobytes = Some((line.line, kilobytes));
-                    }
-                    None => self.not_understood(line),
+                if lifetime(line, 3, &mut profile.lifetimes).is_none() {
+                    self.not_understood(line);
                 }
             } else if line.starts(&["set", "security-association", "replay"]) {
                 self.hint(
@@ -71,14 +62,8 @@ impl Reader<'_> {
     /// `crypto ipsec security-association …` for all groups.
     pub(super) fn ipsec_global(&mut self, statement: &Statement) {
         if statement.is(3, "lifetime") {
-            match lifetime(statement, 4) {
-                Some(Lifetime::Seconds(seconds)) => {
-                    self.device.lifetime_seconds = Some((statement.line, seconds));
-                }
-                Some(Lifetime::Kilobytes(kilobytes)) => {
-                    self.device.lifetime_kilobytes = Some((statement.line, kilobytes));
-                }
-                None => self.not_understood(statement),
+            if lifetime(statement, 4, &mut self.device.lifetimes).is_none() {
+                self.not_understood(statement);
             }
         } else if statement.is(3, "replay") {
             if statement.is(4, "disable") {
@@ -90,25 +75,15 @@ impl Reader<'_> {
     }
 }
 
-enum Lifetime {
-    Seconds(i64),
-    Kilobytes(Option<i64>),
-}
-
-/// `seconds N`, `days N`, `kilobytes N` or `kilobytes disable`.
-fn lifetime(statement: &Statement, at: usize) -> Option<Lifetime> {
-    let number = || statement.parse::<i64>(at + 1);
-    if statement.is(at, "seconds") {
-        Some(Lifetime::Seconds(number()?))
-    } else if statement.is(at, "days") {
-        Some(Lifetime::Seconds(number()?.checked_mul(86_400)?))
-    } else if statement.is(at, "kilobytes") {
-        Some(Lifetime::Kilobytes(if statement.is(at + 1, "disable") {
-            None
-        } else {
-            Some(number()?)
-        }))
-    } else {
-        None
+/// Takes `seconds N`, `days N`, `kilobytes N` or `kilobytes disable`; `None` for anything else.
+fn lifetime(statement: &Statement, at: usize, lifetimes: &mut Lifetimes) -> Option<()> {
+    let (line, number) = (statement.line, statement.parse::<i64>(at + 1));
+    match statement.word(at).to_ascii_lowercase().as_str() {
+        "seconds" => lifetimes.seconds = Some((line, number?)),
+        "days" => lifetimes.seconds = Some((line, number?.checked_mul(86_400)?)),
+        "kilobytes" if statement.is(at + 1, "disable") => lifetimes.kilobytes = Some((line, None)),
+        "kilobytes" => lifetimes.kilobytes = Some((line, Some(number?))),
+        _ => return None,
     }
+    Some(())
 }

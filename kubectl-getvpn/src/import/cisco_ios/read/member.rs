@@ -43,7 +43,7 @@ impl Reader<'_> {
             } else if line.starts(&["set", "group"]) {
                 map.group = Some(line.word(2).to_owned());
             } else if line.starts(&["match", "address"]) {
-                map.list = Some((line.line, line.words.last().cloned().unwrap_or_default()));
+                map.list = Some(line.reference());
             } else if !line.is(0, "description") {
                 self.not_understood(line);
             }
@@ -62,8 +62,7 @@ impl Reader<'_> {
             } else if line.is(0, "no") {
                 // What it removed is gone.
             } else if line.starts(&["match", "address"]) {
-                let list = line.words.last().cloned().unwrap_or_default();
-                fail_close.list = Some((line.line, list));
+                fail_close.list = Some(line.reference());
             } else {
                 self.not_understood(line);
             }
@@ -73,7 +72,7 @@ impl Reader<'_> {
 
     /// `interface NAME`.
     pub(super) fn interface(&mut self, statement: &Statement) {
-        let name = statement.words.get(1..).unwrap_or_default().concat();
+        let name = statement.rest(1).concat();
         // No name has `!`, which begins a remark.
         let name = name.split('!').next().unwrap_or_default().to_owned();
         let mut interface = Interface {
@@ -83,7 +82,7 @@ impl Reader<'_> {
         };
         for line in &statement.below {
             if line.starts(&["crypto", "map"]) || line.starts(&["ipv6", "crypto", "map"]) {
-                interface.crypto_map = line.words.last().cloned().unwrap_or_default();
+                interface.crypto_map = line.last().to_owned();
             } else if line.starts(&["vrf", "forwarding"]) {
                 interface.vrf = Some((line.line, line.word(2).to_owned()));
             } else if line.starts(&["ip", "vrf", "forwarding"]) {

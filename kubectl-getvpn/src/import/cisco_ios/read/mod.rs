@@ -44,25 +44,26 @@ impl Reader<'_> {
     }
 }
 
-/// Reads one configuration. Commands that have nothing to do with GET VPN are passed over.
-pub(super) fn device(source: &Source<'_>, for_routers: bool, notes: &mut Notes) -> Device {
-    let mut reader = Reader {
-        device: Device {
-            source: notes.current(),
+/// Reads configurations. Commands that have nothing to do with GET VPN are passed over.
+pub(super) fn devices(sources: &[Source<'_>], for_routers: bool, notes: &mut Notes) -> Vec<Device> {
+    let read = sources.iter().map(|source| {
+        let device = Device {
+            source: notes.open(source.name),
             ..Device::default()
-        },
-        notes,
-        for_routers,
-    };
-    for statement in running::configuration(source.text) {
-        reader.command(&statement);
-    }
-    reader
-        .device
-        .ike
-        .policies
-        .sort_by_key(|policy| policy.number);
-    reader.device
+        };
+        let mut reader = Reader {
+            device,
+            notes,
+            for_routers,
+        };
+        for statement in running::configuration(source.text) {
+            reader.command(&statement);
+        }
+        let mut device = reader.device;
+        device.ike.policies.sort_by_key(|policy| policy.number);
+        device
+    });
+    read.collect()
 }
 
 impl Reader<'_> {

@@ -7,17 +7,27 @@ use crate::import::cisco_ios::statement::Statement;
 /// Distance of the numbers that entries of access lists get by themselves.
 const STEP: u32 = 10;
 
+/// The words of an entry without its number.
+pub(super) fn unnumbered(words: &[String]) -> &[String] {
+    match words {
+        [first, rest @ ..] if first.parse::<u32>().is_ok() => rest,
+        _ => words,
+    }
+}
+
+/// Whether an entry is a remark, with or without a number.
+pub(super) fn is_remark(words: &[String]) -> bool {
+    let mut first = words.iter().take(2);
+    first.any(|word| word.eq_ignore_ascii_case("remark"))
+}
+
 impl Running {
     /// Adds an entry to the open access list, at its number.
     pub(super) fn entry(&mut self, line: usize, words: Vec<String>) {
         let depth = self.open.len();
         let below = &mut self.at(depth).below;
         let number = words.first().and_then(|word| word.parse::<u32>().ok());
-        let remark = words
-            .iter()
-            .take(2)
-            .any(|word| word.eq_ignore_ascii_case("remark"));
-        if remark {
+        if is_remark(&words) {
             return;
         }
         let last = below.last().map_or(0, |entry| entry.place);
@@ -35,18 +45,9 @@ impl Running {
             place,
             ..Statement::default()
         };
-        let bare = |words: &[String]| {
-            let numbered = words
-                .first()
-                .is_some_and(|word| word.parse::<u32>().is_ok());
-            words
-                .get(usize::from(numbered)..)
-                .unwrap_or_default()
-                .join(" ")
-        };
         match same.and_then(|index| below.get_mut(index)) {
             // A log may show a list more than once.
-            Some(present) if bare(&present.words) == bare(&entry.words) => {}
+            Some(present) if unnumbered(&present.words) == unnumbered(&entry.words) => {}
             Some(present) if permits(&present.words) && !permits(&entry.words) => {}
             Some(present) if !permits(&present.words) => *present = entry,
             _ => below.insert(at, entry),

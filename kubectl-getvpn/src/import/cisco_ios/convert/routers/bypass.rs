@@ -2,11 +2,11 @@
 
 use crate::import::cisco_ios::convert::Plan;
 use crate::import::cisco_ios::convert::member::MOST_FLOWS;
-use crate::import::cisco_ios::convert::rules::{self};
+use crate::import::cisco_ios::convert::rules;
 use crate::import::cisco_ios::device::Device;
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::cisco_ios::rule::Rule;
-use crate::import::yaml::Entry;
+use crate::import::yaml::Node;
 
 /// `bypass` of a member of `plan`: the flows of its `own` list, then the exemptions of the group, as a router has them. It comes
 /// before all groups of the `member`, so it may hold nothing that another one encrypts.
@@ -16,7 +16,7 @@ pub(in crate::import::cisco_ios::convert) fn bypass(
     member: Option<&Device>,
     own: Vec<Rule>,
     notes: &mut Notes,
-) -> Option<Vec<Entry>> {
+) -> Option<Node> {
     let is_other = |other: &&Plan<'_>| {
         let mut groups = member.iter().flat_map(|device| &device.groups);
         other.identity != plan.identity && groups.any(|it| it.identity == Some(other.identity))
@@ -44,6 +44,5 @@ pub(in crate::import::cisco_ios::convert) fn bypass(
         );
         notes.add(device.source, rule.line, Weight::Lost, message);
     }
-    let nodes = rules::flow_nodes("deny", &flows);
-    (!nodes.is_empty()).then_some(nodes)
+    rules::flow_nodes("deny", &flows)
 }

@@ -21,7 +21,7 @@ pub(super) fn group(
     routers: &[Found<'_>],
     notes: &mut Notes,
 ) -> Node {
-    let (device, old, server) = plan.first();
+    let (device, _, server) = plan.first();
     let timing =
         timing::decide(device, server, notes).without_prestaged_keys(device, server, notes);
     explain(plan, notes);
@@ -30,14 +30,8 @@ pub(super) fn group(
         (!server.standard_acknowledgements).then_some("Disabled"),
     );
     let replicas = i64::try_from(addresses.key_servers.len()).unwrap_or(1);
-    let traffic = Node::fields()
-        .with("prestagedKeys", 0)
-        .with_some("lifetimeSeconds", timing.traffic_seconds)
-        .with_some("lifetimeKilobytes", timing.traffic_kilobytes);
-    let spec = Node::fields()
-        .with("groupID", group::group_id(plan, device, old, notes))
-        .with("description", group::description(device, old))
-        .with_some("direction", server.receive_only.then_some("ReceiveOnly"))
+    let traffic = group::traffic(Node::fields().with("prestagedKeys", 0), &timing);
+    let spec = group::begun(plan, notes)
         .with("keyServers", Node::fields().with("replicas", replicas))
         .with("authentication", access::by_pre_shared_key(&plan.name))
         .with_some("authorization", authorization(plan, routers, notes))
@@ -85,10 +79,8 @@ fn explain(plan: &Plan<'_>, notes: &mut Notes) {
 /// Key servers know a router by its address alone.
 fn authorization(plan: &Plan<'_>, routers: &[Found<'_>], notes: &mut Notes) -> Option<Node> {
     let (device, _, server) = plan.first();
-    let (by_address, by_name) = (
-        server.authorization_address.as_ref(),
-        server.authorization_identity.as_ref(),
-    );
+    let by_address = server.authorization_address.as_ref();
+    let by_name = server.authorization_identity.as_ref();
     let (line, _) = by_name.or(by_address)?;
     let listed = by_address.and_then(|(_, name)| device.access_lists.get(name));
     let listed = listed.map(access::allowed);
@@ -138,7 +130,7 @@ pub(super) fn associations(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes
             .with("encapsulation", "ESP");
         let (seconds, kilobytes) = timing::of_association(device, old, notes);
         let mut lost = |message: &str| notes.add(device.source, old.line, Weight::Lost, message);
-        if kilobytes.is_some() || device.lifetime_kilobytes.is_some() {
+        if kilobytes.is_some() || device.lifetimes.kilobytes.is_some() {
             lost("routers are not told a lifetime in kilobytes; it holds for other members only");
         }
         let replay = match association::replay(device, old) {
@@ -156,18 +148,15 @@ pub(super) fn associations(plan: &Plan<'_>, names: &mut Names, notes: &mut Notes
                 "Counter"
             }
         };
-        let rule = GroupRule {
-            one_way: !rule.is_symmetric() && !rule.is_multicast(),
-            rule: rule.clone(),
-        };
+        let rule = GroupRule::alone(rule.clone());
         let spec = Node::fields()
-            .with("groupRef", reference(plan))
+            .with("groupRef", Node::named(plan.name.as_str()))
             .with("order", count * STEP)
             .with("transform", transform)
             .with_some("lifetimeSeconds", seconds)
             .with_some("lifetimeKilobytes", kilobytes)
             .with("antiReplay", Node::fields().with("mode", replay))
-            .with("rules", Node::List(rules::rule_nodes("permit", &[rule])));
+            .with("rules", rules::rule_nodes("permit", &[rule]));
         let base: String = plan.name.chars().take(40).collect();
         let name = names.unique(&format!("{base}-sa-{}-{count}", old.number), 63);
         nodes.push(group::object("SecurityAssociation", &name, spec));
@@ -184,12 +173,8 @@ pub(super) fn gateways(
 ) -> Node {
     let bypass = super::bypass(plan, plans, None, Vec::new(), notes);
     let spec = Node::fields()
-        .with("groupRef", reference(plan))
-        .with_some("bypass", bypass.map(Node::List));
+        .with("groupRef", Node::named(plan.name.as_str()))
+        .with_some("bypass", bypass);
     let name = names.unique(&format!("{}-gateways", plan.name), 63);
     group::object("GroupMember", &name, spec)
-}
-
-fn reference(plan: &Plan<'_>) -> Node {
-    Node::fields().with("name", plan.name.as_str())
 }

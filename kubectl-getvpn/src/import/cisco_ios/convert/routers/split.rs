@@ -212,17 +212,12 @@ fn single_ports(ranges: &[(u16, u16)]) -> Vec<Vec<(u16, u16)>> {
 /// GDOI to a key server and from it.
 fn registration(key_server: Ipv4Addr) -> [Rule; 2] {
     let there = Rule {
-        line: 0,
-        joined: Vec::new(),
-        text: String::new(),
-        sequence: None,
-        permit: false,
-        widened: false,
         protocol: Some(UDP),
-        source: address::any_ipv4(),
-        destination: address::host(IpAddr::V4(key_server)),
+        source: address::any(false),
+        destination: IpAddr::V4(key_server).into(),
         source_ports: vec![(PORT, PORT)],
         destination_ports: vec![(PORT, PORT)],
+        ..Rule::default()
     };
     let back = there.mirrored();
     [there, back]
