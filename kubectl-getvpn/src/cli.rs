@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-pub use self::cluster::{ClusterArguments, ClusterCommand, MemberCommand, RsaCommand};
+pub use self::cluster::{ClusterArguments, ClusterCommand, Listing, MemberCommand, RsaCommand};
 use self::completion::Completer;
 pub use crate::cluster::table::Output;
 
@@ -16,10 +16,8 @@ pub use crate::cluster::table::Output;
 #[derive(Parser)]
 #[command(name = "kubectl-getvpn", bin_name = "kubectl getvpn", version = runtime::version::text(), after_help = EXAMPLES)]
 pub struct Arguments {
-    /// Which cluster.
     #[command(flatten)]
     pub cluster: ClusterArguments,
-    /// What to do.
     #[command(subcommand)]
     pub command: Command,
 }
@@ -38,7 +36,6 @@ Exit codes: 0 fine, 1 error, 2 usage or environment, 3 checks failed.";
 /// Commands.
 #[derive(Subcommand)]
 pub enum Command {
-    /// On a cluster.
     #[command(flatten)]
     Cluster(ClusterCommand),
     /// Convert the GET VPN configuration of other products to getvpn resources
@@ -150,7 +147,6 @@ pub enum LabCommand {
         after_help = "Other key servers, fewer members and other sites need a new lab.\n\nExamples:\n  kubectl getvpn lab apply -f examples/quickstart.yaml\n  kubectl getvpn lab apply -f examples/quickstart.yaml --members 6"
     )]
     Apply {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
         /// File with all resources of the lab, or a folder of them; `-` for standard input
@@ -162,7 +158,6 @@ pub enum LabCommand {
     },
     /// Show key servers, members and keys
     Status {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
     },
@@ -171,7 +166,6 @@ pub enum LabCommand {
         after_help = "Examples:\n  kubectl getvpn lab ping m-1 m-2\n  kubectl getvpn lab ping --all"
     )]
     Ping {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
         /// From and to
@@ -190,7 +184,6 @@ pub enum LabCommand {
     /// Run a program in the namespace of a node or host
     #[command(after_help = "Example:\n  kubectl getvpn lab exec m-1 -- ip route get 10.1.2.2")]
     Exec {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
         /// The node or host, or `core`
@@ -201,7 +194,6 @@ pub enum LabCommand {
     },
     /// Capture in the core network, and report unencrypted protected traffic and repeated IVs
     Capture {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
         /// Write the packets to this file (pcapng)
@@ -219,7 +211,6 @@ pub enum LabCommand {
         after_help = "Examples:\n  kubectl getvpn lab kill primary\n  kubectl getvpn lab kill m-1 --gracefully"
     )]
     Kill {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
         /// The node, or `primary`
@@ -233,7 +224,6 @@ pub enum LabCommand {
         after_help = "Examples:\n  kubectl getvpn lab partition ks-0\n  kubectl getvpn lab partition ks-0 ks-1"
     )]
     Partition {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
         /// The node
@@ -243,7 +233,6 @@ pub enum LabCommand {
     },
     /// Restart killed nodes, end partitions, and wait until the nodes are ready
     Heal {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
         /// The node; all by default
@@ -254,7 +243,6 @@ pub enum LabCommand {
     },
     /// Rekey a group now
     Rekey {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
         /// The group; not needed when the lab has one
@@ -265,7 +253,6 @@ pub enum LabCommand {
     },
     /// Evict a member from its groups
     Evict {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
         /// The member
@@ -273,7 +260,6 @@ pub enum LabCommand {
     },
     /// Let an evicted member register with its groups again
     Admit {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
         /// The member
@@ -281,7 +267,6 @@ pub enum LabCommand {
     },
     /// Show the end of a node's log
     Logs {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
         /// The node
@@ -295,7 +280,6 @@ pub enum LabCommand {
     },
     /// Stop a lab and remove everything it created
     Down {
-        /// Which lab.
         #[command(flatten)]
         which: Which,
         /// Every lab of this machine

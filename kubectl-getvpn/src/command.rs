@@ -18,7 +18,12 @@ use testbed::error::LabError;
 use testbed::resources::Resources;
 
 /// Exit code when a check of the command found something.
-pub(crate) const CHECKS_FAILED: u8 = 3;
+const CHECKS_FAILED: u8 = 3;
+
+/// The exit code of a command that checks something.
+fn verdict(fine: bool) -> ExitCode {
+    ExitCode::from(if fine { 0 } else { CHECKS_FAILED })
+}
 
 /// Why a command did not succeed; its exit code is the process's.
 #[derive(Debug, thiserror::Error)]
@@ -31,6 +36,11 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
+    /// The command line is wrong, or names what does not exist.
+    fn usage(message: impl Into<String>) -> Self {
+        ClusterError::Usage(message.into()).into()
+    }
+
     /// 1 error, 2 usage or environment, 3 checks failed.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
@@ -47,7 +57,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
     );
     if is_text && arguments.cluster.output != Output::Table {
         let message = "this command answers in words only; leave out `--output`";
-        return Err(LabError::Usage(message.to_owned()).into());
+        return Err(Failure::usage(message));
     }
     match arguments.command {
         Command::Cluster(command) => cluster::run(&arguments.cluster, command),

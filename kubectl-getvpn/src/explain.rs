@@ -76,20 +76,11 @@ fn of_members(
 ) -> Vec<String> {
     let names: Vec<&str> = policies.iter().map(|policy| policy.name.as_str()).collect();
     let names = names.join(" and ");
-    let members: Vec<&GroupMember> = resources
-        .members
-        .iter()
-        .filter(|member| {
-            policies
-                .iter()
-                .any(|policy| policy.name == member.spec.group_ref.name)
-        })
-        .collect();
+    let joins = |it: &&GroupMember| policies.iter().any(|of| of.name == it.spec.group_ref.name);
+    let members: Vec<&GroupMember> = resources.members.iter().filter(joins).collect();
     if policies.len() > 1 || members.is_empty() {
-        return vec![format!(
-            "{names}: {}",
-            verdict(policies, &members, question)
-        )];
+        let verdict = verdict(policies, &members, question);
+        return vec![format!("{names}: {verdict}")];
     }
     let verdicts: Vec<String> = members
         .iter()
@@ -154,11 +145,8 @@ fn verdict(policies: &[&GroupPolicy], members: &[&GroupMember], question: &Quest
             if fit == Fit::No {
                 continue;
             }
-            let what = format!(
-                "{}{}",
-                Answer::Rule { association, rule },
-                but(policy, member.copied(), rule, question)
-            );
+            let but = but(policy, member.copied(), rule, question);
+            let what = format!("{}{but}", Answer::Rule { association, rule });
             match fit {
                 Fit::If(condition) => said += &under(&condition, &what),
                 _ => return said + &what,

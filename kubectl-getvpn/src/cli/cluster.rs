@@ -10,7 +10,7 @@ use crate::cluster::reference;
 use crate::cluster::table::Output;
 
 /// Which cluster and namespace, in kubectl's words.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub struct ClusterArguments {
     /// Kubeconfig; by default the files in KUBECONFIG, else ~/.kube/config
     #[arg(long, global = true, value_name = "FILE", value_hint = clap::ValueHint::AnyPath)]
@@ -69,6 +69,17 @@ fn duration(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// What a list is about.
+#[derive(Args, Debug)]
+pub struct Listing {
+    /// The group; all by default
+    #[arg(value_parser = reference::group)]
+    pub group: Option<String>,
+    /// Watch for changes until interrupted
+    #[arg(short, long)]
+    pub watch: bool,
+}
+
 /// Commands on a cluster.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
@@ -84,24 +95,10 @@ pub enum ClusterCommand {
         visible_alias = "group",
         after_help = "Examples:\n  kubectl getvpn groups -A --watch\n  kubectl getvpn groups -o yaml > groups.yaml      as `kubectl apply` takes it"
     )]
-    Groups {
-        /// The group; all by default
-        #[arg(value_parser = reference::group)]
-        group: Option<String>,
-        /// Watch for changes until interrupted
-        #[arg(short, long)]
-        watch: bool,
-    },
+    Groups(Listing),
     /// List key servers with their roles, as `show crypto gdoi ks coop` does
     #[command(visible_aliases = ["ks", "coop"], alias = "keyserver")]
-    Keyservers {
-        /// The group; all by default
-        #[arg(value_parser = reference::group)]
-        group: Option<String>,
-        /// Watch for changes until interrupted
-        #[arg(short, long)]
-        watch: bool,
-    },
+    Keyservers(Listing),
     /// List registered members, as `show crypto gdoi ks members` does
     #[command(visible_aliases = ["gm", "member-list"])]
     Members {
@@ -117,14 +114,7 @@ pub enum ClusterCommand {
     },
     /// List traffic keys without the keys, as `show crypto gdoi ks policy` does
     #[command(visible_alias = "tek")]
-    Sa {
-        /// The group; all by default
-        #[arg(value_parser = reference::group)]
-        group: Option<String>,
-        /// Watch for changes until interrupted
-        #[arg(short, long)]
-        watch: bool,
-    },
+    Sa(Listing),
     /// Rekey a group now, as `crypto gdoi ks rekey` does
     #[command(
         after_help = "Examples:\n  kubectl getvpn rekey wan                the staged key becomes current now\n  kubectl getvpn rekey wan --replace      all keys are replaced, old ones are deleted"
@@ -236,7 +226,7 @@ impl ClusterCommand {
     pub const fn lists(&self) -> bool {
         matches!(
             self,
-            Self::Groups { .. } | Self::Keyservers { .. } | Self::Members { .. } | Self::Sa { .. }
+            Self::Groups(_) | Self::Keyservers(_) | Self::Members { .. } | Self::Sa(_)
         )
     }
 }

@@ -55,13 +55,7 @@ pub async fn renew(
 
 /// The key in `path`, made if there is none.
 fn key(path: &Path) -> Result<KeyPair, ClusterError> {
-    let failed = |action| {
-        move |source| ClusterError::File {
-            action,
-            path: path.to_owned(),
-            source,
-        }
-    };
+    let failed = |action| ClusterError::file(action, path);
     let unusable = |error: rcgen::Error| failed("use")(std::io::Error::other(error));
     match text::read(path) {
         Ok(pem) => return KeyPair::from_pem(&pem).map_err(unusable),
@@ -105,21 +99,14 @@ async fn ask(
         .await
         .map_err(ClusterError::api("make a certificate request"))?;
     let name = made.name_any();
-    let doing = || format!("follow certificate request {name}");
+    let failed = || ClusterError::api(format!("follow certificate request {name}"));
     let parameters = WatchParams::default()
         .fields(&format!("metadata.name={name}"))
         .timeout(PATIENCE_SECONDS);
     let version = made.resource_version().unwrap_or_default();
-    let events = requests
-        .watch(&parameters, &version)
-        .await
-        .map_err(ClusterError::api(doing()))?;
-    let mut events = std::pin::pin!(events);
-    while let Some(event) = events
-        .try_next()
-        .await
-        .map_err(ClusterError::api(doing()))?
-    {
+    let events = requests.watch(&parameters, &version).await;
+    let mut events = std::pin::pin!(events.map_err(failed())?);
+    while let Some(event) = events.try_next().await.map_err(failed())? {
         if let WatchEvent::Added(request) | WatchEvent::Modified(request) = event
             && request.status.as_ref().is_some_and(has_ended)
         {
@@ -172,11 +159,7 @@ fn replace(path: &Path, text: &str) -> Result<(), ClusterError> {
     let new = path.with_extension("new");
     fs::write(&new, text)
         .and_then(|()| fs::rename(&new, path))
-        .map_err(|source| ClusterError::File {
-            action: "write",
-            path: path.to_owned(),
-            source,
-        })
+        .map_err(ClusterError::file("write", path))
 }
 
 #[cfg(test)]

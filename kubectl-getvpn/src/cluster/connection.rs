@@ -1,31 +1,31 @@
 //! The way to a cluster, and which namespaces a command is about.
 
 use std::ffi::OsStr;
-use std::path::PathBuf;
-use std::time::Duration;
+use std::fmt::Debug;
 
+use kube::api::ListParams;
 use kube::client::ClientBuilder;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
+use kube::core::NamespaceResourceScope;
 use kube::{Api, Client, Config, Resource};
 use runtime::patience::Patience;
+use serde::de::DeserializeOwned;
 
 use super::error::{ClusterError, causes};
+use crate::cli::ClusterArguments;
 
-/// Which cluster and namespaces, and as whom: kubectl's own words.
-#[derive(Clone, Debug, Default)]
-pub struct Choice {
-    /// The kubeconfig; what `KUBECONFIG` names, else `~/.kube/config`, when absent.
-    pub kubeconfig: Option<PathBuf>,
-    /// Kubeconfig context; the current one by default.
-    pub context: Option<String>,
-    /// Namespace; the context's by default.
-    pub namespace: Option<String>,
-    pub all_namespaces: bool,
-    /// The user to act as, instead of that of the context.
-    pub user: Option<String>,
-    pub user_groups: Vec<String>,
-    /// How long an answer may take; [`Patience::default`] when absent.
-    pub request_timeout: Option<Duration>,
+/// A kind whose objects are in namespaces.
+pub trait Kind:
+    Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned
+{
+}
+
+impl<K> Kind for K where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>
+        + Clone
+        + Debug
+        + DeserializeOwned
+{
 }
 
 /// A client with the namespace that a command is about.
@@ -42,7 +42,7 @@ pub struct Connection {
 
 impl Connection {
     /// Reads the kubeconfig as kubectl does.
-    pub async fn open(choice: &Choice) -> Result<Self, ClusterError> {
+    pub async fn open(choice: &ClusterArguments) -> Result<Self, ClusterError> {
         if choice.user.is_none() && !choice.user_groups.is_empty() {
             let message = "--as-group needs --as, the user who is in these groups";
             return Err(ClusterError::Usage(message.to_owned()));
@@ -81,18 +81,12 @@ impl Connection {
     }
 
     /// Objects of the namespace.
-    pub fn named<K>(&self) -> Api<K>
-    where
-        K: Resource<Scope = kube::core::NamespaceResourceScope, DynamicType = ()>,
-    {
+    pub fn named<K: Kind>(&self) -> Api<K> {
         Api::namespaced(self.client.clone(), &self.namespace)
     }
 
     /// Objects of the namespace, or of all.
-    pub fn listed<K>(&self) -> Api<K>
-    where
-        K: Resource<Scope = kube::core::NamespaceResourceScope, DynamicType = ()>,
-    {
+    pub fn listed<K: Kind>(&self) -> Api<K> {
         if self.all_namespaces {
             Api::all(self.client.clone())
         } else {
@@ -100,13 +94,37 @@ impl Connection {
         }
     }
 
+    /// The objects that [`Self::listed`] reaches, with these labels if any are named. `doing` is for the message of an error.
+    pub async fn list<K: Kind>(
+        &self,
+        labels: Option<&str>,
+        doing: &str,
+    ) -> Result<Vec<K>, ClusterError> {
+        let all = ListParams::default;
+        let which = labels.map_or_else(all, |labels| all().labels(labels));
+        let listed = self.listed().list(&which).await;
+        Ok(listed.map_err(ClusterError::api(doing))?.items)
+    }
+
     /// The same connection for another namespace.
     pub fn within(&self, namespace: &str) -> Self {
         Self {
-            client: self.client.clone(),
-            server: self.server.clone(),
             namespace: namespace.to_owned(),
             all_namespaces: false,
+            ..self.clone()
+        }
+    }
+
+    /// The same connection for its own namespace alone.
+    pub fn here(&self) -> Self {
+        self.within(&self.namespace)
+    }
+
+    /// The same connection for all namespaces.
+    pub fn everywhere(&self) -> Self {
+        Self {
+            all_namespaces: true,
+            ..self.clone()
         }
     }
 }
@@ -117,7 +135,7 @@ fn no_cluster(error: &dyn std::error::Error) -> ClusterError {
 
 /// The kubeconfig that a choice means; `None` when there is none. As for kubectl, a file that `KUBECONFIG` lists need not be
 /// there, but one that is named by an option must.
-fn kubeconfig(choice: &Choice) -> Result<Option<Kubeconfig>, ClusterError> {
+fn kubeconfig(choice: &ClusterArguments) -> Result<Option<Kubeconfig>, ClusterError> {
     if let Some(path) = &choice.kubeconfig {
         let read = Kubeconfig::read_from(path);
         return read.map(Some).map_err(|error| no_cluster(&error));

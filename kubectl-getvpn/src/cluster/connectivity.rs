@@ -79,36 +79,30 @@ pub struct Difference {
 
 /// Differences of counters between two states of a member.
 pub fn difference(pod: &str, before: &Value, after: &Value) -> Difference {
-    let grown = |pointer: &str| {
-        let at = |state: &Value| state.pointer(pointer).and_then(Value::as_u64).unwrap_or(0);
-        at(after).saturating_sub(at(before))
-    };
-    let counters = |list: &str| {
-        after[list]
-            .as_object()
-            .into_iter()
+    let count = |value: &Value| value.as_u64().unwrap_or(0);
+    // The counters in one object that have grown, and by how much.
+    let grown = |pointer: &str| -> BTreeMap<String, u64> {
+        let earlier = before.pointer(pointer).unwrap_or(&Value::Null);
+        let now = after.pointer(pointer).and_then(Value::as_object);
+        now.into_iter()
             .flatten()
-            .map(|(name, count)| {
-                let earlier = before[list][name].as_u64().unwrap_or(0);
-                let count = count.as_u64().unwrap_or(0).saturating_sub(earlier);
-                (name.clone(), count)
+            .map(|(name, it)| {
+                (
+                    name.clone(),
+                    count(it).saturating_sub(count(&earlier[name])),
+                )
             })
-            .filter(|(_, count)| *count > 0)
-            .collect::<BTreeMap<_, _>>()
+            .filter(|(_, growth)| *growth > 0)
+            .collect()
     };
-    let clear = after["guard"]["drops"]
-        .as_object()
-        .into_iter()
-        .flatten()
-        .filter(|(rule, _)| rule.starts_with("clear_"))
-        .map(|(rule, _)| grown(&format!("/guard/drops/{rule}")))
-        .sum();
+    let (packets, mut clear) = (grown("/packets"), grown("/guard/drops"));
+    clear.retain(|rule, _| rule.starts_with("clear_"));
     Difference {
         pod: pod.to_owned(),
-        encrypted: grown("/packets/sent"),
-        decrypted: grown("/packets/received"),
-        dropped: counters("drops"),
-        clear_dropped: clear,
+        encrypted: packets.get("sent").copied().unwrap_or(0),
+        decrypted: packets.get("received").copied().unwrap_or(0),
+        dropped: grown("/drops"),
+        clear_dropped: clear.values().sum(),
     }
 }
 

@@ -18,6 +18,8 @@ use operator_core::key_server::status::KEY_SERVER_MISMATCH;
 use serde::Serialize;
 use serde_json::Value;
 
+use super::table::items;
+
 pub use operator::Operators;
 
 /// How urgent a finding is.
@@ -39,6 +41,36 @@ pub struct Finding {
     pub reason: String,
     pub message: String,
     pub remedy: String,
+}
+
+/// Findings about one object.
+struct About<'a> {
+    object: String,
+    findings: &'a mut Vec<Finding>,
+}
+
+fn about(object: String, findings: &mut Vec<Finding>) -> About<'_> {
+    About { object, findings }
+}
+
+impl About<'_> {
+    fn add(&mut self, severity: Severity, reason: &str, message: &str, remedy: &str) {
+        self.findings.push(Finding {
+            severity,
+            object: self.object.clone(),
+            reason: reason.to_owned(),
+            message: message.to_owned(),
+            remedy: remedy.to_owned(),
+        });
+    }
+
+    fn error(&mut self, reason: &str, message: &str, remedy: &str) {
+        self.add(Severity::Error, reason, message, remedy);
+    }
+
+    fn warning(&mut self, reason: &str, message: &str, remedy: &str) {
+        self.add(Severity::Warning, reason, message, remedy);
+    }
 }
 
 /// What is known of a namespace.
@@ -70,20 +102,15 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
     for object in &facts.resources {
         conditions::diagnose(object, &mut findings);
         // A group's row may come with its GroupMembers.
-        for member in object["groupMembers"].as_array().into_iter().flatten() {
+        for member in items(&object["groupMembers"]) {
             conditions::diagnose(member, &mut findings);
         }
         let unread = text(&object["groupMembersError"]);
         if !unread.is_empty() {
-            findings.push(Finding {
-                severity: Severity::Warning,
-                object: named(object),
-                reason: "GroupMembersUnread".to_owned(),
-                message: format!(
-                    "its GroupMembers cannot be read, so nothing is known of them: {unread}"
-                ),
-                remedy: "ask someone with permission to `list` groupmembers".to_owned(),
-            });
+            let message =
+                format!("its GroupMembers cannot be read, so nothing is known of them: {unread}");
+            let remedy = "ask someone with permission to `list` groupmembers";
+            about(named(object), &mut findings).warning("GroupMembersUnread", &message, remedy);
         }
     }
     for server in &facts.key_servers {
@@ -96,15 +123,11 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
         members::diagnose(pod, state, &mut findings);
     }
     for (pod, error) in &facts.silent {
-        findings.push(Finding {
-            severity: Severity::Warning,
-            object: format!("Pod/{pod}"),
-            reason: "SidecarSilent".to_owned(),
-            message: format!("its sidecar runs and cannot be asked for its state: {error}"),
-            remedy: format!(
-                "`kubectl getvpn logs {pod}` shows what it waits for; asking needs the right to `create` pods/exec"
-            ),
-        });
+        let message = format!("its sidecar runs and cannot be asked for its state: {error}");
+        let remedy = format!(
+            "`kubectl getvpn logs {pod}` shows what it waits for; asking needs the right to `create` pods/exec"
+        );
+        about(format!("Pod/{pod}"), &mut findings).warning("SidecarSilent", &message, &remedy);
     }
     membership::diagnose(facts, &mut findings);
     multicast::diagnose(facts, &mut findings);
@@ -115,16 +138,13 @@ pub fn diagnose(facts: &Facts) -> Vec<Finding> {
     findings
 }
 
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_owned()
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
 }
 
 fn named(object: &Value) -> String {
-    format!(
-        "{}/{}",
-        text(&object["kind"]),
-        text(&object["metadata"]["name"])
-    )
+    let (kind, name) = (text(&object["kind"]), text(&object["metadata"]["name"]));
+    format!("{kind}/{name}")
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! What can go wrong on a cluster, by cause, and the exit code of each.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use crds::admin::client::ClientError;
 
@@ -30,11 +30,7 @@ pub enum ClusterError {
     },
     /// A Secret lacks what it should hold.
     #[error("Secret {name}: {message}")]
-    Credentials {
-        name: String,
-        /// What is wrong with it.
-        message: String,
-    },
+    Credentials { name: String, message: String },
     /// No key server did what was asked.
     #[error("key servers of {group}: {message}")]
     KeyServers {
@@ -74,6 +70,11 @@ pub(crate) fn words(error: &kube::Error) -> String {
     }
 }
 
+/// Whether the API server refuses for lack of a permission.
+pub(crate) fn is_forbidden(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Api(status) if status.code == 403)
+}
+
 /// An error with its causes, each of them once.
 pub(crate) fn causes(error: &dyn std::error::Error) -> String {
     let mut message = error.to_string();
@@ -94,24 +95,13 @@ impl ClusterError {
     pub const fn exit_code(&self) -> u8 {
         match self {
             Self::Usage(_) | Self::NoCluster(_) => 2,
-            Self::Api { .. }
-            | Self::NoAnswer { .. }
-            | Self::Credentials { .. }
-            | Self::KeyServers { .. }
-            | Self::Member { .. }
-            | Self::Certificate { .. }
-            | Self::File { .. } => 1,
+            _ => 1,
         }
     }
 
     /// Whether the caller lacks a right.
     pub fn is_forbidden(&self) -> bool {
-        match self {
-            Self::Api { source, .. } => {
-                matches!(&**source, kube::Error::Api(status) if status.code == 403)
-            }
-            _ => false,
-        }
+        matches!(self, Self::Api { source, .. } if is_forbidden(source))
     }
 
     /// Names the API server where the error is that it was not reached.
@@ -133,6 +123,18 @@ impl ClusterError {
         move |source| Self::Api {
             doing,
             source: Box::new(source),
+        }
+    }
+
+    /// Wraps a file error with what was tried on which file.
+    pub(crate) fn file(
+        action: &'static str,
+        path: impl AsRef<Path>,
+    ) -> impl Fn(std::io::Error) -> Self {
+        move |source| Self::File {
+            action,
+            path: path.as_ref().to_owned(),
+            source,
         }
     }
 

@@ -20,13 +20,9 @@ pub struct Forward {
 /// every user of this machine.
 /// Fails when no local port is free.
 pub async fn forward(pods: Api<Pod>, pod: &str, port: u16) -> Result<Forward, ClusterError> {
-    let local = |source| ClusterError::File {
-        action: "listen on",
-        path: "127.0.0.1:0".into(),
-        source,
-    };
-    let listener = TcpListener::bind(("127.0.0.1", 0)).await.map_err(local)?;
-    let address = listener.local_addr().map_err(local)?;
+    let local = ClusterError::file("listen on", "127.0.0.1:0");
+    let listener = TcpListener::bind(("127.0.0.1", 0)).await.map_err(&local)?;
+    let address = listener.local_addr().map_err(&local)?;
     let pod = pod.to_owned();
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {

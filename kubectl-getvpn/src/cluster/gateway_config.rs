@@ -19,20 +19,11 @@ const CONTROL_SOCKET: &str = "/run/getvpn/control.sock";
 /// Addresses at which the key servers can be reached from outside. A load balancer has none at first, and some have only
 /// a name.
 pub fn outer_addresses(service: &Service) -> Vec<String> {
-    let ingress = service
-        .status
-        .as_ref()
-        .and_then(|status| status.load_balancer.as_ref())
-        .and_then(|balancer| balancer.ingress.as_ref());
-    let mut found: Vec<String> = ingress
-        .into_iter()
-        .flatten()
-        .filter_map(|ingress| ingress.ip.clone())
-        .collect();
-    let spec = service.spec.as_ref();
-    let external = spec.and_then(|spec| spec.external_ips.clone());
-    found.extend(external.unwrap_or_default());
-    found
+    let status = service.status.as_ref();
+    let ingress = status.and_then(|it| it.load_balancer.as_ref()?.ingress.as_ref());
+    let balanced = ingress.into_iter().flatten().filter_map(|it| it.ip.clone());
+    let external = service.spec.as_ref().and_then(|it| it.external_ips.clone());
+    balanced.chain(external.unwrap_or_default()).collect()
 }
 
 /// Addresses at which the key servers can be reached from outside, with their port for registrations; else the cluster

@@ -18,8 +18,9 @@ use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 
 use super::connection::Connection;
-use super::error::ClusterError;
+use super::error::{ClusterError, is_forbidden};
 use super::forward::{Forward, forward};
+use super::member;
 
 /// How long connection and handshake may take, each: the way leads through the API server.
 const CONNECT: Duration = Duration::from_secs(5);
@@ -46,31 +47,22 @@ impl KeyServers {
         let tls = credentials(connection, &host).await?;
         let pods = connection.named::<Pod>();
         let listed = pods_of(&pods, &host).await?;
-        let primary = group
-            .status
-            .as_ref()
-            .and_then(|status| status.key_servers.as_ref())
-            .and_then(|servers| servers.primary.clone());
+        let status = group.status.as_ref();
+        let primary = status.and_then(|it| it.key_servers.as_ref()?.primary.as_ref());
+        let failed = |message| ClusterError::KeyServers {
+            group: host.clone(),
+            message,
+        };
         let mut peers = Vec::new();
-        for pod in listed {
+        for pod in listed.iter().filter(|pod| member::is_running(pod)) {
             let name = pod.name_any();
-            let running = pod
-                .status
-                .as_ref()
-                .and_then(|status| status.phase.as_deref());
             let Some(ordinal) = names::ordinal(&host, &name) else {
                 continue;
             };
-            if running != Some("Running") {
-                continue;
-            }
             let forward = forward(pods.clone(), &name, ADMIN_PORT).await?;
             let host_name = names::host(&host, &connection.namespace, ordinal);
             let server_name =
-                ServerName::try_from(host_name).map_err(|error| ClusterError::KeyServers {
-                    group: host.clone(),
-                    message: error.to_string(),
-                })?;
+                ServerName::try_from(host_name).map_err(|error| failed(error.to_string()))?;
             let client = Client::new(vec![forward.address.to_string()], tls.clone())
                 .with_server_name(server_name)
                 .with_connect_timeout(CONNECT);
@@ -80,15 +72,12 @@ impl KeyServers {
                 _forward: forward,
             });
         }
-        peers.sort_by_key(|peer| (Some(&peer.name) != primary.as_ref(), peer.name.clone()));
+        peers.sort_by_key(|peer| (Some(&peer.name) != primary, peer.name.clone()));
         if peers.is_empty() {
-            return Err(ClusterError::KeyServers {
-                group: host,
-                message: format!(
-                    "none runs; see `kubectl -n {} describe getvpngroup {own}`",
-                    connection.namespace
-                ),
-            });
+            return Err(failed(format!(
+                "none runs; see `kubectl -n {} describe getvpngroup {own}`",
+                connection.namespace
+            )));
         }
         Ok(Self { group: own, peers })
     }
@@ -134,11 +123,8 @@ pub fn own_key_servers(group: &GetVpnGroup) -> Result<(), ClusterError> {
 
 /// The group whose key servers serve a group: itself, or the one named by `keyServersFrom`.
 pub fn host_of(group: &GetVpnGroup) -> String {
-    group
-        .spec
-        .key_servers_from
-        .as_ref()
-        .map_or_else(|| group.name_any(), |from| from.group_ref.name.clone())
+    let from = group.spec.key_servers_from.as_ref();
+    from.map_or_else(|| group.name_any(), |from| from.group_ref.name.clone())
 }
 
 /// The key servers' pods of a group that has its own, running or not.
@@ -175,7 +161,7 @@ async fn credentials(
     let mut shown = format!("{}/{admin}", connection.namespace);
     let mut doing = format!("read the administrator's certificate in Secret {shown}");
     let mut found = secrets.get(&admin).await;
-    if matches!(&found, Err(kube::Error::Api(status)) if status.code == 403) {
+    if found.as_ref().is_err_and(is_forbidden) {
         match secrets.get(&reader).await {
             Ok(secret) => {
                 shown = format!("{}/{reader}", connection.namespace);
@@ -186,17 +172,13 @@ async fn credentials(
     }
     let secret = found.map_err(ClusterError::api(doing))?;
     let data = secret.data.unwrap_or_default();
-    let entry = |key: &str| {
-        data.get(key)
-            .map(|value| value.0.as_slice())
-            .ok_or_else(|| ClusterError::Credentials {
-                name: shown.clone(),
-                message: format!("has no `{key}`"),
-            })
-    };
     let unusable = |error: &dyn std::fmt::Display| ClusterError::Credentials {
         name: shown.clone(),
         message: error.to_string(),
+    };
+    let entry = |key: &str| match data.get(key) {
+        Some(value) => Ok(value.0.as_slice()),
+        None => Err(unusable(&format!("has no `{key}`"))),
     };
     let certificates =
         |name| pem::certificates(entry(name)?, name).map_err(|error| unusable(&error));

@@ -1,6 +1,7 @@
 //! What the member of a pod says, by running its own program in it: in the sidecar, or in the agent of the pod's node.
 
-use crds::{node_member, pod};
+use crds::node_member;
+use crds::pod::{self, PROGRAM};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{AttachParams, ListParams};
@@ -17,11 +18,15 @@ pub const AGENT: &str = "agent";
 /// Most octets of an answer.
 const MOST: u64 = 4 << 20;
 
+/// Whether a pod is in the phase `Running`.
+pub fn is_running(object: &Pod) -> bool {
+    object.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Running")
+}
+
 /// Whether the member of a pod runs, and so should answer; false for a pod without one.
 pub fn runs(object: &Pod) -> bool {
     if has_member_on_node(object) {
-        let status = object.status.as_ref();
-        return status.and_then(|status| status.phase.as_deref()) == Some("Running");
+        return is_running(object);
     }
     let mut containers = object.status.iter().flat_map(|status| {
         let init = status.init_container_statuses.iter().flatten();
@@ -45,7 +50,7 @@ pub async fn reregister(
     fresh: bool,
 ) -> Result<(), ClusterError> {
     let socket = control_socket();
-    let mut program = vec![pod::PROGRAM, "reregister", "--socket", &socket];
+    let mut program = vec![PROGRAM, "reregister", "--socket", &socket];
     if fresh {
         program.push("--fresh");
     }
@@ -56,14 +61,7 @@ pub async fn reregister(
 /// The state of a member, as `gm-sidecar status --output json` gives it.
 pub async fn state(connection: &Connection, name: &str) -> Result<Value, ClusterError> {
     let socket = control_socket();
-    let program = [
-        pod::PROGRAM,
-        "status",
-        "--socket",
-        &socket,
-        "--output",
-        "json",
-    ];
+    let program = [PROGRAM, "status", "--socket", &socket, "--output", "json"];
     let text = ask(connection, name, &program).await?;
     serde_json::from_str(&text).map_err(|error| failed(connection, name, error.to_string()))
 }
@@ -82,7 +80,7 @@ pub async fn ask(
     };
     let (namespace, agent) = agent_of(connection, &object).await?;
     let uid = object.uid().unwrap_or_default();
-    let before = [pod::PROGRAM, node_member::INSIDE, &uid];
+    let before = [PROGRAM, node_member::INSIDE, &uid];
     let words = before.into_iter().chain(program.iter().skip(1).copied());
     let words: Vec<&str> = words.collect();
     run(&connection.within(&namespace), &agent, AGENT, &words).await
@@ -95,14 +93,10 @@ pub async fn agent_of(
 ) -> Result<(String, String), ClusterError> {
     let node = object.spec.as_ref().and_then(|it| it.node_name.as_deref());
     let node = node.unwrap_or_default();
-    let everywhere = Connection {
-        all_namespaces: true,
-        ..connection.clone()
-    };
     let of_node = ListParams::default()
         .labels(&format!("{}={}", labels::ROLE, node_member::ROLE))
         .fields(&format!("spec.nodeName={node}"));
-    let agents = everywhere.listed::<Pod>().list(&of_node).await;
+    let agents = connection.everywhere().listed::<Pod>().list(&of_node).await;
     let agents = agents.map_err(ClusterError::api("find the agent of the pod's node"))?;
     let stays = |agent: &&Pod| agent.metadata.deletion_timestamp.is_none();
     let agent = agents.iter().find(stays).ok_or_else(|| {

@@ -1,22 +1,20 @@
 //! What `diagnose` asks beyond groups and their members: who looks after a namespace, and which pods have no sidecar.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::api::ListParams;
-use kube::{Api, Resource};
 use operator_core::group_member::selector::NO_MATCHING_PODS;
 use operator_core::{labels, names, rbac};
-use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::connection::Connection;
+use super::connection::{Connection, Kind};
 use super::diagnosis::{Facts, Operators};
-use super::error::ClusterError;
+use super::error::{ClusterError, is_forbidden};
 use super::system_dump::OPERATOR;
+use super::table::items;
 
 /// Where the operator is unless somebody chose another place.
 const USUAL_NAMESPACE: &str = "getvpn-system";
@@ -66,9 +64,7 @@ pub async fn add(
 
 /// Whether a GroupMember chooses no pod that there is.
 fn has_no_pods(object: &Value) -> bool {
-    let conditions = object["status"]["conditions"].as_array();
-    let mut conditions = conditions.into_iter().flatten();
-    conditions.any(|one| one["type"] == NO_MATCHING_PODS)
+    items(&object["status"]["conditions"]).any(|one| one["type"] == NO_MATCHING_PODS)
 }
 
 /// Labels of the pods that workloads of a namespace make. Who may not read workloads learns nothing of them.
@@ -121,34 +117,20 @@ async fn refused(to: &Connection, facts: &Facts) -> Vec<(String, String)> {
 
 /// The operator's objects of a kind, wherever they are; `None` when the caller may not read them. Who may read only the usual
 /// namespace and finds nothing there has not seen the others.
-async fn readable<K>(
+async fn readable<K: Kind>(
     connection: &Connection,
     which: &ListParams,
-) -> Result<Option<Vec<K>>, ClusterError>
-where
-    K: Resource<Scope = kube::core::NamespaceResourceScope, DynamicType = ()>
-        + Clone
-        + Debug
-        + DeserializeOwned,
-{
-    let doing = || ClusterError::api("look for the operator");
-    let refused =
-        |error: &kube::Error| matches!(error, kube::Error::Api(status) if status.code == 403);
-    let everywhere: Api<K> = Api::all(connection.client.clone());
-    match everywhere.list(which).await {
+) -> Result<Option<Vec<K>>, ClusterError> {
+    let failed = ClusterError::api("look for the operator");
+    match connection.everywhere().listed().list(which).await {
         Ok(found) => return Ok(Some(found.items)),
-        Err(error) if refused(&error) => {}
-        Err(error) => return Err(doing()(error)),
+        Err(error) if is_forbidden(&error) => {}
+        Err(error) => return Err(failed(error)),
     }
-    match connection
-        .within(USUAL_NAMESPACE)
-        .named::<K>()
-        .list(which)
-        .await
-    {
+    match connection.within(USUAL_NAMESPACE).named().list(which).await {
         Ok(found) => Ok(Some(found.items).filter(|found| !found.is_empty())),
-        Err(error) if refused(&error) => Ok(None),
-        Err(error) => Err(doing()(error)),
+        Err(error) if is_forbidden(&error) => Ok(None),
+        Err(error) => Err(failed(error)),
     }
 }
 

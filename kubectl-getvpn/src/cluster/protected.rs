@@ -2,7 +2,6 @@
 
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
-use kube::api::ListParams;
 use operator_core::explain::{Answer, Flow, explain};
 use operator_core::group_member::coverage::in_clear;
 use operator_core::{namespace, policy};
@@ -23,13 +22,10 @@ const FREE: u16 = 61_009;
 /// The policy of a group as its key servers get it.
 /// Errors: What the API server answers; a usage error for a group that was not accepted.
 pub async fn policy_of(connection: &Connection, group: &str) -> Result<GroupPolicy, ClusterError> {
-    let all = ListParams::default();
-    let groups = connection.named::<GetVpnGroup>().list(&all).await;
-    let groups = groups.map_err(ClusterError::api("list groups"))?.items;
-    let associations = connection.named::<SecurityAssociation>().list(&all).await;
-    let associations = associations
-        .map_err(ClusterError::api("list SecurityAssociations"))?
-        .items;
+    let here = connection.here();
+    let groups: Vec<GetVpnGroup> = here.list(None, "list groups").await?;
+    let associations: Vec<SecurityAssociation> =
+        here.list(None, "list SecurityAssociations").await?;
     let mut named = groups
         .iter()
         .filter(|it| it.metadata.name.as_deref() == Some(group));

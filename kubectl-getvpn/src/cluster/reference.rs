@@ -6,13 +6,12 @@ use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::api::{ApiResource, DynamicObject, ListParams};
-use kube::core::{NamespaceResourceScope, Selector};
+use kube::core::Selector;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::labels;
-use serde::de::DeserializeOwned;
 
-use super::connection::Connection;
-use super::error::ClusterError;
+use super::connection::{Connection, Kind};
+use super::error::{ClusterError, is_forbidden};
 use super::member;
 
 /// From this likeness on a name may be a slip of another one (Jaro; clap takes the same for commands).
@@ -77,16 +76,12 @@ pub fn advised<'a>(
 }
 
 /// Says that there is no object of this name, and which one may have been meant; `otherwise` when there is none like it.
-pub async fn absent<K>(
+pub async fn absent<K: Kind>(
     connection: &Connection,
     name: &str,
     parameters: &ListParams,
     otherwise: &str,
-) -> ClusterError
-where
-    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + DeserializeOwned,
-    K: std::fmt::Debug,
-{
+) -> ClusterError {
     let (kind, own) = (K::kind(&()), &connection.namespace);
     // Advice only: whoever may not read other namespaces gets it for this one, or none.
     let everywhere = Api::<K>::all(connection.client.clone());
@@ -116,9 +111,18 @@ where
     ))
 }
 
-/// Pods of key servers and members.
-fn our_pods() -> ListParams {
-    ListParams::default().labels(labels::ROLE)
+/// The object of this name. Errors call it `noun`, and say `otherwise` when there is none like it.
+pub async fn object<K: Kind>(
+    connection: &Connection,
+    noun: &str,
+    name: &str,
+    otherwise: &str,
+) -> Result<K, ClusterError> {
+    let found = connection.named().get_opt(name).await;
+    match found.map_err(ClusterError::api(format!("read {noun} {name}")))? {
+        Some(object) => Ok(object),
+        None => Err(absent::<K>(connection, name, &ListParams::default(), otherwise).await),
+    }
 }
 
 /// The pod that is meant by `NAME`, `pod/NAME`, or `deployment/NAME` and the like. Of several pods it is one whose sidecar
@@ -132,11 +136,12 @@ pub async fn pod(connection: &Connection, text: &str) -> Result<String, ClusterE
     match connection.named::<Pod>().get_opt(name).await {
         Ok(Some(_)) => Ok(name.to_owned()),
         Ok(None) => {
+            let ours = ListParams::default().labels(labels::ROLE);
             let otherwise = "`kubectl get pods -A` lists all";
-            Err(absent::<Pod>(connection, name, &our_pods(), otherwise).await)
+            Err(absent::<Pod>(connection, name, &ours, otherwise).await)
         }
         // To run something in a pod one need not be allowed to read it.
-        Err(kube::Error::Api(status)) if status.code == 403 => Ok(name.to_owned()),
+        Err(error) if is_forbidden(&error) => Ok(name.to_owned()),
         Err(error) => Err(ClusterError::api(format!("read pod {name}"))(error)),
     }
 }

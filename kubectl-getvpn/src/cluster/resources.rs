@@ -2,6 +2,7 @@
 
 mod cooperation;
 
+use crds::admin::client::{Client, ClientError};
 use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
@@ -16,9 +17,12 @@ use super::connection::Connection;
 use super::error::{ClusterError, words};
 use super::key_servers::KeyServers;
 use super::reference;
-use super::table::{Column, span};
+use super::table::{Column, items, span};
 
 pub use cooperation::{KEY_SERVERS, key_server_rows};
+
+/// The annotation in which kubectl repeats an object.
+pub(super) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 pub const GROUPS: &[Column] = &[
     Column::new("NAMESPACE", "/metadata/namespace"),
@@ -75,38 +79,28 @@ pub(crate) fn value(object: &impl Serialize) -> Value {
 }
 
 /// A condition of a status; `Unknown` when nobody has looked yet.
-pub fn condition(object: &Value, kind: &str) -> String {
-    object["status"]["conditions"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .find(|condition| condition["type"] == kind)
-        .and_then(|condition| condition["status"].as_str())
+pub fn condition<'a>(object: &'a Value, kind: &str) -> &'a str {
+    let found = items(&object["status"]["conditions"]).find(|it| it["type"] == kind);
+    found
+        .and_then(|it| it["status"].as_str())
         .unwrap_or("Unknown")
-        .to_owned()
 }
 
-/// The named group, or all of the connection's namespaces.
+/// The group of this name.
 /// Errors: What the API server answers; a usage error for a name that does not exist.
+pub async fn group(connection: &Connection, name: &str) -> Result<GetVpnGroup, ClusterError> {
+    let otherwise = "`kubectl getvpn groups -A` lists all";
+    reference::object(connection, "group", name, otherwise).await
+}
+
+/// The named [`group`], or all of the connection's namespaces.
 pub async fn groups(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<GetVpnGroup>, ClusterError> {
-    let Some(name) = name else {
-        let listed = connection.listed::<GetVpnGroup>();
-        let listed = listed.list(&ListParams::default()).await;
-        return Ok(listed.map_err(ClusterError::api("list groups"))?.items);
-    };
-    let found = connection.named::<GetVpnGroup>().get_opt(name).await;
-    match found.map_err(ClusterError::api(format!("read group {name}")))? {
-        Some(group) => Ok(vec![group]),
-        None => {
-            let (all, otherwise) = (
-                ListParams::default(),
-                "`kubectl getvpn groups -A` lists all",
-            );
-            Err(reference::absent::<GetVpnGroup>(connection, name, &all, otherwise).await)
-        }
+    match name {
+        Some(name) => Ok(vec![group(connection, name).await?]),
+        None => connection.list(None, "list groups").await,
     }
 }
 
@@ -161,24 +155,11 @@ pub fn manifests(rows: &[Value], named: bool) -> Value {
         "selfLink",
         "uid",
     ];
-    const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
     let mut manifests = rows.to_vec();
     for manifest in &mut manifests {
-        if let Some(fields) = manifest.as_object_mut() {
-            fields.retain(|name, _| !OURS.contains(&name.as_str()));
-        }
-        if let Some(metadata) = manifest
-            .pointer_mut("/metadata")
-            .and_then(Value::as_object_mut)
-        {
-            metadata.retain(|name, _| !ADDED.contains(&name.as_str()));
-        }
-        if let Some(annotations) = manifest
-            .pointer_mut("/metadata/annotations")
-            .and_then(Value::as_object_mut)
-        {
-            annotations.remove(LAST_APPLIED);
-        }
+        remove(manifest, "", &OURS);
+        remove(manifest, "/metadata", &ADDED);
+        remove(manifest, "/metadata/annotations", &[LAST_APPLIED]);
     }
     match manifests.pop() {
         Some(one) if named => one,
@@ -186,6 +167,13 @@ pub fn manifests(rows: &[Value], named: bool) -> Value {
             manifests.extend(last);
             json!({"apiVersion": "v1", "kind": "List", "items": manifests})
         }
+    }
+}
+
+/// Removes fields of the part of an object that `pointer` names, if it has one.
+pub(super) fn remove(object: &mut Value, pointer: &str, names: &[&str]) {
+    if let Some(Value::Object(fields)) = object.pointer_mut(pointer) {
+        fields.retain(|name, _| !names.contains(&name.as_str()));
     }
 }
 
@@ -211,13 +199,9 @@ fn reports(group: &str, members: &[GroupMember]) -> Value {
 pub async fn member_rows(
     connection: &Connection,
     name: Option<&str>,
-    now_unix_ms: u64,
 ) -> Result<Vec<Value>, ClusterError> {
-    let ask = async |servers: &KeyServers, group: &str| {
-        servers
-            .ask(async |client| client.members(group).await)
-            .await
-    };
+    let now_unix_ms = u64::try_from(runtime::clock::since_epoch().as_millis()).unwrap_or(u64::MAX);
+    let ask = async |client: &Client, group: &str| client.members(group).await;
     rows(connection, name, ask, |row, member| {
         let registered = now_unix_ms.saturating_sub(member.registered_unix_ms);
         row["registeredFor"] = span(registered).into();
@@ -230,11 +214,7 @@ pub async fn evicted_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
-    let ask = async |servers: &KeyServers, group: &str| {
-        servers
-            .ask(async |client| client.evicted(group).await)
-            .await
-    };
+    let ask = async |client: &Client, group: &str| client.evicted(group).await;
     rows(connection, name, ask, |_, _| {}).await
 }
 
@@ -243,10 +223,7 @@ pub async fn key_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
-    let ask = async |servers: &KeyServers, group: &str| {
-        let status = servers.ask(async |client| client.group(group).await).await;
-        status.map(|status| status.traffic_keys)
-    };
+    let ask = async |client: &Client, group: &str| Ok(client.group(group).await?.traffic_keys);
     rows(connection, name, ask, |row, key| {
         row["activatesIn"] = span(key.activates_in_ms).into();
         row["lifetimeLeft"] = span(key.lifetime_left_ms).into();
@@ -258,7 +235,7 @@ pub async fn key_rows(
 async fn rows<T: Serialize>(
     connection: &Connection,
     name: Option<&str>,
-    ask: impl AsyncFn(&KeyServers, &str) -> Result<Vec<T>, ClusterError>,
+    ask: impl AsyncFn(&Client, &str) -> Result<Vec<T>, ClientError>,
     complete: impl Fn(&mut Value, &T),
 ) -> Result<Vec<Value>, ClusterError> {
     let mut rows = Vec::new();
@@ -268,7 +245,7 @@ async fn rows<T: Serialize>(
         }
         let (own, space) = (group.name_any(), group.namespace().unwrap_or_default());
         let answer = match KeyServers::of(&connection.within(&space), &group).await {
-            Ok(servers) => ask(&servers, &own).await,
+            Ok(servers) => servers.ask(async |client| ask(client, &own).await).await,
             Err(error) => Err(error),
         };
         let listed = match answer {
@@ -295,25 +272,15 @@ pub async fn member_pods(
     connection: &Connection,
     group: &str,
 ) -> Result<Vec<(Pod, GroupMember)>, ClusterError> {
-    let members = connection.named::<GroupMember>();
-    let members = members
-        .list(&ListParams::default())
-        .await
-        .map_err(ClusterError::api("list GroupMembers"))?;
+    let here = connection.here();
+    let members: Vec<GroupMember> = here.list(None, "list GroupMembers").await?;
     let all = Selectors::new(&members);
     let of_group = |member: &&GroupMember| member.spec.group_ref.name == group;
     let selector = format!("{}={}", labels::ROLE, labels::MEMBER);
-    let pods = connection.named::<Pod>();
-    let pods = pods
-        .list(&ListParams::default().labels(&selector))
-        .await
-        .map_err(ClusterError::api("list pods with a sidecar"))?;
-    Ok(pods
-        .items
-        .into_iter()
-        .filter_map(|pod| {
-            let member = concerned(&pod, &all).into_iter().find(of_group)?.clone();
-            Some((pod, member))
-        })
-        .collect())
+    let pods = here.list(Some(&selector), "list pods with a sidecar");
+    let with_member = |pod: Pod| {
+        let member = concerned(&pod, &all).into_iter().find(of_group)?.clone();
+        Some((pod, member))
+    };
+    Ok(pods.await?.into_iter().filter_map(with_member).collect())
 }

@@ -13,6 +13,7 @@ use operator_core::labels;
 use serde_json::Value;
 
 use super::error::ClusterError;
+use super::resources::{LAST_APPLIED, remove};
 
 /// Labels of the operator's pods, as the chart sets them.
 pub const OPERATOR: &str = "app.kubernetes.io/name=getvpn,app.kubernetes.io/component=operator";
@@ -98,15 +99,8 @@ pub fn container(pod: &Value) -> &'static str {
 /// An object without what is long or might be secret.
 pub fn redacted(object: &Value) -> Value {
     let mut object = object.clone();
-    if let Some(metadata) = object["metadata"].as_object_mut() {
-        metadata.remove("managedFields");
-        if let Some(annotations) = metadata
-            .get_mut("annotations")
-            .and_then(Value::as_object_mut)
-        {
-            annotations.remove("kubectl.kubernetes.io/last-applied-configuration");
-        }
-    }
+    remove(&mut object["metadata"], "", &["managedFields"]);
+    remove(&mut object, "/metadata/annotations", &[LAST_APPLIED]);
     for list in ["containers", "initContainers", "ephemeralContainers"] {
         let containers = object["spec"][list].as_array_mut();
         for container in containers.into_iter().flatten() {

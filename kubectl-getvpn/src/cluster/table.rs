@@ -1,15 +1,16 @@
 //! Answers as people and programs read them: one list of objects, several forms.
 
-use std::fmt::Write as _;
 use std::io::Write as _;
 
+use serde::Serialize;
 use serde_json::Value;
 use tabwriter::TabWriter;
 
 /// Form of an answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Output {
     /// A table
+    #[default]
     Table,
     /// A table with more columns
     Wide,
@@ -19,6 +20,25 @@ pub enum Output {
     Yaml,
     /// Names alone, for lists
     Name,
+}
+
+impl Output {
+    pub const fn is_table(self) -> bool {
+        matches!(self, Self::Table | Self::Wide)
+    }
+
+    /// Whether it is for programs, and holds objects whole.
+    pub const fn is_whole(self) -> bool {
+        matches!(self, Self::Json | Self::Yaml)
+    }
+}
+
+/// One value as JSON if that is asked for, else as YAML.
+pub fn whole(output: Output, value: &impl Serialize) -> String {
+    match output {
+        Output::Json => format!("{:#}\n", serde_json::to_value(value).unwrap_or_default()),
+        _ => serde_saphyr::to_string(value).unwrap_or_default(),
+    }
 }
 
 /// A column of a table.
@@ -64,20 +84,16 @@ pub fn with_namespace(columns: &[Column]) -> Vec<Column> {
 /// The objects in a form. JSON and YAML hold them whole.
 pub fn render(output: Output, objects: &[Value], columns: &[Column]) -> String {
     match output {
-        Output::Json => format!("{:#}\n", Value::from(objects)),
-        Output::Yaml => serde_saphyr::to_string(&objects).unwrap_or_default(),
+        Output::Json | Output::Yaml => whole(output, &objects),
         Output::Name => objects.iter().filter_map(name).collect(),
         Output::Table | Output::Wide => {
             let shown: Vec<&Column> = columns
                 .iter()
                 .filter(|column| !column.wide || output == Output::Wide)
                 .collect();
-            let mut rows = joined(shown.iter().map(|column| column.heading.to_owned()));
-            for object in objects {
-                let cells = shown.iter().map(|column| cell(object, column.pointer));
-                rows.push_str(&joined(cells));
-            }
-            aligned(&rows)
+            let headings = shown.iter().map(|it| it.heading.to_owned()).collect();
+            let cells = |object| shown.iter().map(|it| cell(object, it.pointer)).collect();
+            aligned(std::iter::once(headings).chain(objects.iter().map(cells)))
         }
     }
 }
@@ -95,12 +111,6 @@ fn name(object: &Value) -> Option<String> {
     Some(format!("{}\n", cell(name, "")))
 }
 
-fn joined(cells: impl Iterator<Item = String>) -> String {
-    let mut row = cells.collect::<Vec<_>>().join("\t");
-    row.push('\n');
-    row
-}
-
 /// What stands in a cell: `-` for nothing, the parts of a list with commas between them.
 fn cell(object: &Value, pointer: &str) -> String {
     match object.pointer(pointer) {
@@ -109,37 +119,38 @@ fn cell(object: &Value, pointer: &str) -> String {
         // A tab or a line's end would break the table.
         Some(Value::String(text)) => text.split_whitespace().collect::<Vec<_>>().join(" "),
         Some(Value::Array(items)) if items.is_empty() => "-".to_owned(),
-        Some(Value::Array(items)) => items
-            .iter()
-            .map(|item| cell(item, ""))
-            .collect::<Vec<_>>()
-            .join(","),
+        Some(Value::Array(items)) => Vec::from_iter(items.iter().map(|it| cell(it, ""))).join(","),
         Some(other) => other.to_string(),
     }
 }
 
-/// Rows with tabs between cells as columns.
-pub fn aligned(rows: &str) -> String {
+/// Rows whose cells stand in columns.
+pub fn aligned(rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let text: String = rows.into_iter().map(|row| row.join("\t") + "\n").collect();
     let mut writer = TabWriter::new(Vec::new()).padding(2);
     // Writing to memory cannot fail.
-    let _ = writer
-        .write_all(rows.as_bytes())
-        .and_then(|()| writer.flush());
-    writer
-        .into_inner()
-        .ok()
-        .and_then(|octets| String::from_utf8(octets).ok())
-        .unwrap_or_default()
+    let _ = writer.write_all(text.as_bytes());
+    String::from_utf8(writer.into_inner().unwrap_or_default()).unwrap_or_default()
 }
 
 /// A page of a name and a value on each line, under a heading.
 pub fn page(heading: &str, lines: &[(&str, String)]) -> String {
-    let mut rows = String::new();
-    for (name, value) in lines {
-        // Writing to a text cannot fail.
-        let _ = writeln!(rows, "  {name}\t{value}");
+    let row = |(name, value): &(&str, String)| vec![format!("  {name}"), value.clone()];
+    format!("{heading}\n{}", aligned(lines.iter().map(row)))
+}
+
+/// The items of a list; none of what is no list.
+pub fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+/// Text of a value as it is, and `-` for nothing.
+pub fn text(value: &Value) -> String {
+    match value {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
     }
-    format!("{heading}\n{}", aligned(&rows))
 }
 
 /// A time span for people: `41m`, `2h5m`, `3d4h`.

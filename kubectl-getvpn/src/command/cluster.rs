@@ -16,18 +16,17 @@ use crds::admin::request::{AdmitRequest, EvictRequest, RekeyRequest};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;
-use kube::api::ListParams;
 use operator_core::member_configuration::external_key_servers;
 use operator_core::names;
-use serde_json::Value;
 
 pub(crate) use self::complete::names;
 use self::list::List;
 use super::Failure;
-use crate::cli::{ClusterArguments, ClusterCommand, MemberCommand, Output};
-use crate::cluster::connection::{Choice, Connection};
+use crate::cli::{ClusterArguments, ClusterCommand, Listing, MemberCommand, Output};
+use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::{KeyServers, host_of};
+use crate::cluster::table::whole;
 use crate::cluster::{certificate, gateway_config, reference, resources};
 
 /// A command under way.
@@ -36,30 +35,24 @@ pub(super) struct Session {
     pub(super) output: Output,
 }
 
+fn executor() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+}
+
 pub(crate) fn run(
     arguments: &ClusterArguments,
     command: ClusterCommand,
 ) -> Result<ExitCode, Failure> {
-    let executor = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|error| ClusterError::Usage(format!("cannot start: {error}")))?;
+    let executor = executor().map_err(|error| Failure::usage(format!("cannot start: {error}")))?;
     if arguments.output == Output::Name && !command.lists() {
         let message = "`-o name` is for lists: groups, keyservers, members and sa";
-        return Err(ClusterError::Usage(message.to_owned()).into());
+        return Err(Failure::usage(message));
     }
     executor.block_on(async {
-        let choice = Choice {
-            kubeconfig: arguments.kubeconfig.clone(),
-            context: arguments.context.clone(),
-            namespace: arguments.namespace.clone(),
-            all_namespaces: arguments.all_namespaces,
-            user: arguments.user.clone(),
-            user_groups: arguments.user_groups.clone(),
-            request_timeout: arguments.request_timeout,
-        };
         let session = Session {
-            connection: Connection::open(&choice).await?,
+            connection: Connection::open(arguments).await?,
             output: arguments.output,
         };
         let ended = session.run(command).await;
@@ -83,12 +76,8 @@ impl Session {
                 };
                 there.status(&group).await
             }
-            ClusterCommand::Groups { group, watch } => {
-                self.list(List::Groups, group.as_deref(), watch).await
-            }
-            ClusterCommand::Keyservers { group, watch } => {
-                self.list(List::KeyServers, group.as_deref(), watch).await
-            }
+            ClusterCommand::Groups(listing) => self.list(List::Groups, listing).await,
+            ClusterCommand::Keyservers(listing) => self.list(List::KeyServers, listing).await,
             ClusterCommand::Members {
                 group,
                 evicted,
@@ -99,11 +88,9 @@ impl Session {
                 } else {
                     List::Members
                 };
-                self.list(list, group.as_deref(), watch).await
+                self.list(list, Listing { group, watch }).await
             }
-            ClusterCommand::Sa { group, watch } => {
-                self.list(List::Keys, group.as_deref(), watch).await
-            }
+            ClusterCommand::Sa(listing) => self.list(List::Keys, listing).await,
             ClusterCommand::Rekey {
                 group,
                 replace,
@@ -119,28 +106,19 @@ impl Session {
             ClusterCommand::Evict { group, member } => self.evict(&group, member).await,
             ClusterCommand::Admit { group, member } => self.admit(&group, member).await,
             ClusterCommand::Reregister {
-                pod: Some(pod),
+                pod,
+                group,
                 fresh,
                 dry_run,
-                ..
-            } => {
-                let pod = reference::pod(to, &pod).await?;
-                self.reregister_pod(&pod, fresh, dry_run).await
-            }
-            // The command line has a group when it has no pod.
-            ClusterCommand::Reregister {
-                pod: None,
-                group,
-                dry_run,
-                ..
-            } => {
-                let group = group.unwrap_or_default();
-                self.reregister_group(&group, dry_run).await
-            }
-            ClusterCommand::EncryptStatus { pod } => {
-                let pod = reference::pod(to, &pod).await?;
-                self.encrypt_status(&pod).await
-            }
+            } => match pod {
+                Some(pod) => self.reregister_pod(&pod, fresh, dry_run).await,
+                // The command line has a group when it has no pod.
+                None => {
+                    self.reregister_group(&group.unwrap_or_default(), dry_run)
+                        .await
+                }
+            },
+            ClusterCommand::EncryptStatus { pod } => self.encrypt_status(&pod).await,
             ClusterCommand::ConnectivityTest { group, members } => {
                 self.connectivity(&group, members).await
             }
@@ -189,11 +167,8 @@ impl Session {
 
     /// A group that exists, and its key servers.
     pub(super) async fn key_servers(&self, group: &str) -> Result<KeyServers, ClusterError> {
-        let found = resources::groups(&self.connection, Some(group)).await?;
-        match found.first() {
-            Some(group) => KeyServers::of(&self.connection, group).await,
-            None => Err(ClusterError::Usage(format!("there is no group `{group}`"))),
-        }
+        let group = resources::group(&self.connection, group).await?;
+        KeyServers::of(&self.connection, &group).await
     }
 
     async fn rekey(
@@ -233,10 +208,8 @@ impl Session {
     async fn evict(&self, group: &str, member: String) -> Result<ExitCode, Failure> {
         let request = EvictRequest { member };
         let servers = self.key_servers(group).await?;
-        let accepted = match servers
-            .ask(async |client| client.evict(group, &request).await)
-            .await
-        {
+        let evicted = servers.ask(async |client| client.evict(group, &request).await);
+        let accepted = match evicted.await {
             Ok(accepted) => accepted,
             Err(error) => {
                 let listed = servers.ask(async |client| client.members(group).await);
@@ -271,16 +244,13 @@ impl Session {
 
     /// Where members outside of the cluster reach the key servers of `host`.
     async fn registration_addresses(&self, host: &str) -> Result<Vec<SocketAddr>, ClusterError> {
-        let service = self
-            .connection
-            .named::<Service>()
-            .get(&names::register_service(host))
-            .await
-            .map_err(|source| api(format!("read the registration Service of {host}"), source))?;
+        let name = names::register_service(host);
+        let service = self.connection.named::<Service>().get(&name).await;
+        let doing = format!("read the registration Service of {host}");
+        let service = service.map_err(ClusterError::api(doing))?;
         if gateway_config::outer_addresses(&service).is_empty() {
             runtime::complain!(
-                "note: Service {} has no IP address outside of the cluster, so `keyServers` names the one inside; set `spec.keyServers.service.type: LoadBalancer` in the group and write the file again when there is one, or name an address that the machine reaches",
-                names::register_service(host)
+                "note: Service {name} has no IP address outside of the cluster, so `keyServers` names the one inside; set `spec.keyServers.service.type: LoadBalancer` in the group and write the file again when there is one, or name an address that the machine reaches"
             );
         }
         Ok(gateway_config::addresses(&service))
@@ -288,30 +258,14 @@ impl Session {
 
     async fn member_config(&self, name: &str) -> Result<ExitCode, Failure> {
         let to = &self.connection;
-        let found = to
-            .named::<GroupMember>()
-            .get_opt(name)
-            .await
-            .map_err(|source| api(format!("read GroupMember {name}"), source))?;
-        let Some(member) = found else {
-            let (all, otherwise) = (
-                ListParams::default(),
-                "`kubectl get groupmembers -A` lists all",
-            );
-            return Err(reference::absent::<GroupMember>(to, name, &all, otherwise)
-                .await
-                .into());
-        };
+        let otherwise = "`kubectl get groupmembers -A` lists all";
+        let member: GroupMember = reference::object(to, "GroupMember", name, otherwise).await?;
         if member.spec.pod_selector.is_some() {
-            return Err(ClusterError::Usage(format!(
+            return Err(Failure::usage(format!(
                 "GroupMember `{name}` selects pods, whose sidecars get their configuration by themselves; make one without `podSelector` for a gateway"
-            ))
-            .into());
+            )));
         }
-        let groups = resources::groups(to, Some(&member.spec.group_ref.name)).await?;
-        let Some(group) = groups.first() else {
-            return Ok(ExitCode::FAILURE);
-        };
+        let group = &resources::group(to, &member.spec.group_ref.name).await?;
         let host = host_of(group);
         let addresses = match &group.spec.external_key_servers {
             Some(external) => external_key_servers(external, &member.spec),
@@ -325,32 +279,7 @@ impl Session {
         }
         let file = gateway_config::configuration(&member, group, &host, &addresses)
             .map_err(|error| ClusterError::Usage(format!("GroupMember `{name}`: {error}")))?;
-        match self.output {
-            Output::Json => say!("{:#}", serde_json::to_value(&file).unwrap_or_default()),
-            Output::Table | Output::Wide | Output::Name | Output::Yaml => {
-                say_text!("{}", serde_saphyr::to_string(&file).unwrap_or_default());
-            }
-        }
+        say_text!("{}", whole(self.output, &file));
         Ok(ExitCode::SUCCESS)
-    }
-}
-
-pub(super) fn api(doing: String, source: kube::Error) -> ClusterError {
-    ClusterError::Api {
-        doing,
-        source: Box::new(source),
-    }
-}
-
-/// UNIX time in milliseconds.
-pub(super) fn now() -> u64 {
-    u64::try_from(runtime::clock::since_epoch().as_millis()).unwrap_or(u64::MAX)
-}
-
-/// One value as JSON or YAML.
-fn whole(output: Output, value: &Value) -> String {
-    match output {
-        Output::Yaml => serde_saphyr::to_string(value).unwrap_or_default(),
-        Output::Json | Output::Name | Output::Table | Output::Wide => format!("{value:#}\n"),
     }
 }

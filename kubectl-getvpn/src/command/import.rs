@@ -22,24 +22,15 @@ pub(super) fn run(
     directory: Option<&Path>,
     addresses: &Addresses,
 ) -> Result<ExitCode, LabError> {
-    let names: Vec<String> = files
-        .iter()
-        .map(|file| file.display().to_string())
-        .collect();
-    let texts = files
-        .iter()
-        .map(|file| {
-            let read = File::open(file).and_then(read_octets);
-            read.map_err(LabError::file("read", file))
-        })
-        .collect::<Result<Vec<_>, _>>()?;
-    let texts = texts.iter().map(|octets| text::decode_ascii(octets));
-    let texts: Vec<_> = texts.collect();
-    let sources: Vec<Source<'_>> = names
-        .iter()
-        .zip(&texts)
-        .map(|(name, text)| Source { name, text })
-        .collect();
+    let (mut names, mut texts) = (Vec::new(), Vec::new());
+    for file in files {
+        let read = File::open(file).and_then(read_octets);
+        let octets = read.map_err(LabError::file("read", file))?;
+        names.push(file.display().to_string());
+        texts.push(text::decode_ascii(&octets));
+    }
+    let named = names.iter().zip(&texts);
+    let sources: Vec<Source<'_>> = named.map(|(name, text)| Source { name, text }).collect();
     let import = match directory {
         Some(directory) => for_routers(&sources, addresses, directory)?,
         None => {
@@ -107,10 +98,8 @@ fn write(import: &Import, routers: &[Router], directory: &Path) -> Result<(), La
     };
     for policy in import.policies() {
         let name = format!("{}.policy.json", policy.name);
-        file(
-            &name,
-            &[format!("{:#}\n", serde_json::json!(policy)).into()],
-        )?;
+        let text = format!("{:#}\n", serde_json::json!(policy));
+        file(&name, &[text.into()])?;
     }
     let head = "# Add these entries to the `preSharedKeysFile` of every key server.\n";
     let mut entries = vec![Zeroizing::new(head.to_owned())];

@@ -14,7 +14,7 @@ use crds::admin::request::RekeyRequest;
 use capture::capture;
 use membership::{admit, evict};
 
-use super::CHECKS_FAILED;
+use super::verdict;
 use crate::cli::{LabCommand, Output, Which};
 use testbed::admin::Admin;
 use testbed::apply::apply;
@@ -37,15 +37,13 @@ pub(super) fn run(command: LabCommand, output: Output) -> Result<ExitCode, LabEr
             let name = name.map(|name| name.parse::<LabName>()).transpose()?;
             let mut progress = Progress::visible();
             interrupt::defer()?;
-            let lab = up(
-                &UpOptions {
-                    files: file,
-                    name,
-                    members,
-                    keep,
-                },
-                &mut progress,
-            )?;
+            let options = UpOptions {
+                files: file,
+                name,
+                members,
+                keep,
+            };
+            let lab = up(&options, &mut progress)?;
             progress.line(&format!(
                 "lab `{}` is up after {:.1} s: {} key servers, {} members",
                 lab.name,
@@ -130,7 +128,7 @@ pub(super) fn run(command: LabCommand, output: Output) -> Result<ExitCode, LabEr
                 lost.join(", "),
                 lab.source.display()
             );
-            Ok(ExitCode::from(CHECKS_FAILED))
+            Ok(verdict(false))
         }
         LabCommand::Rekey {
             which,
@@ -167,28 +165,24 @@ fn open(which: &Which) -> Result<Lab, LabError> {
     if let Some(name) = &which.name {
         return Lab::open(&name.parse()?);
     }
-    match Lab::names().as_slice() {
-        [] => Err(LabError::Usage(
-            "no lab is up: start one with `kubectl getvpn lab up -f FILE`".to_owned(),
-        )),
-        [only] => Lab::open(only),
-        several => {
-            let names: Vec<&str> = several.iter().map(LabName::as_str).collect();
-            Err(LabError::Usage(format!(
-                "several labs are up ({}): choose one with --name",
-                names.join(", ")
-            )))
-        }
+    let none = "no lab is up: start one with `kubectl getvpn lab up -f FILE`";
+    let name = only(Lab::names(), "--name")?;
+    Lab::open(&name.ok_or_else(|| LabError::Usage(none.to_owned()))?)
+}
+
+/// The one of these labs, if there is any; several are an error that names the `options` to choose by.
+fn only(mut labs: Vec<LabName>, options: &str) -> Result<Option<LabName>, LabError> {
+    if labs.len() < 2 {
+        return Ok(labs.pop());
     }
+    let names = Vec::from_iter(labs.iter().map(LabName::as_str)).join(", ");
+    let message = format!("several labs are up ({names}): choose one with {options}");
+    Err(LabError::Usage(message))
 }
 
 fn primary(lab: &Lab) -> Result<String, LabError> {
-    let group = lab
-        .groups
-        .first()
-        .map(|group| group.policy.name.clone())
-        .unwrap_or_default();
-    node_control::primary(lab, &group)?
+    let group = lab.groups.first().map_or("", |it| &it.policy.name);
+    node_control::primary(lab, group)?
         .map(|status| status.name)
         .ok_or_else(|| LabError::Usage("no key server is primary now".to_owned()))
 }
@@ -198,28 +192,15 @@ fn take_down(which: &Which, all: bool) -> Result<ExitCode, LabError> {
     let names = match (&which.name, all) {
         (Some(name), _) => vec![name.parse()?],
         (None, true) => down::remaining(),
-        (None, false) => match down::remaining().as_slice() {
-            [] => {
-                say!("no lab is up");
-                return Ok(ExitCode::SUCCESS);
-            }
-            [only] => vec![only.clone()],
-            several => {
-                let names: Vec<&str> = several.iter().map(LabName::as_str).collect();
-                return Err(LabError::Usage(format!(
-                    "several labs are up ({}): choose one with --name, or --all",
-                    names.join(", ")
-                )));
-            }
-        },
+        (None, false) => Vec::from_iter(only(down::remaining(), "--name, or --all")?),
     };
+    if names.is_empty() && !all {
+        say!("no lab is up");
+    }
     for name in names {
         let existed = down::down(&name)?;
-        say!(
-            "lab `{}` {}",
-            name.as_str(),
-            if existed { "is gone" } else { "was not up" }
-        );
+        let state = if existed { "is gone" } else { "was not up" };
+        say!("lab `{name}` {state}");
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -239,11 +220,7 @@ fn ping(lab: &Lab, nodes: &[String], ipv6: bool, wait: u32) -> Result<ExitCode, 
     for (from, to) in &silent {
         say!("  no answer: {} -> {}", from.name, to.name);
     }
-    Ok(if silent.is_empty() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::from(CHECKS_FAILED)
-    })
+    Ok(verdict(silent.is_empty()))
 }
 
 fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError> {
@@ -257,11 +234,8 @@ fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError>
         .args(program)
         .status()
         .map_err(LabError::file("run", Path::new("ip")))?;
-    let code = status
-        .code()
-        .and_then(|code| u8::try_from(code).ok())
-        .unwrap_or(1);
-    Ok(ExitCode::from(code))
+    let code = status.code().and_then(|code| u8::try_from(code).ok());
+    Ok(ExitCode::from(code.unwrap_or(1)))
 }
 
 fn partition(lab: &Lab, node: &str, from: Option<&str>) -> Result<ExitCode, LabError> {
@@ -288,16 +262,13 @@ fn partition(lab: &Lab, node: &str, from: Option<&str>) -> Result<ExitCode, LabE
 }
 
 fn rekey(lab: &Lab, group: Option<String>, replace: bool) -> Result<ExitCode, LabError> {
-    let group = match group {
-        Some(group) => group,
-        None => match lab.groups.as_slice() {
-            [only] => only.policy.name.clone(),
-            _ => {
-                return Err(LabError::Usage(
-                    "the lab has several groups: name one".to_owned(),
-                ));
-            }
-        },
+    let group = match (group, lab.groups.as_slice()) {
+        (Some(group), _) => group,
+        (None, [only]) => only.policy.name.clone(),
+        (None, _) => {
+            let message = "the lab has several groups: name one";
+            return Err(LabError::Usage(message.to_owned()));
+        }
     };
     let request = RekeyRequest {
         replace,

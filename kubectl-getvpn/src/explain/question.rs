@@ -50,9 +50,7 @@ fn name_of(protocol: u8) -> String {
 /// A packet. What is not known fits everything, under a condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Question {
-    /// Where it comes from.
     pub(crate) source: IpAddr,
-    /// Where it goes to.
     pub(crate) destination: IpAddr,
     pub(crate) protocol: Option<u8>,
     /// Source and destination port.
@@ -108,17 +106,10 @@ impl Question {
             (Some(wanted), None) => conditions.push(format!("it is {}", name_of(wanted))),
             _ => {}
         }
+        let (from, to) = self.ports.unzip();
         let sides = [
-            (
-                "source",
-                &rule.source_ports,
-                self.ports.map(|(from, _)| from),
-            ),
-            (
-                "destination",
-                &rule.destination_ports,
-                self.ports.map(|(_, to)| to),
-            ),
+            ("source", &rule.source_ports, from),
+            ("destination", &rule.destination_ports, to),
         ];
         for (side, ranges, port) in sides {
             if ranges.is_empty() {
@@ -127,11 +118,13 @@ impl Question {
             if self.protocol.is_some_and(|own| !WITH_PORTS.contains(&own)) {
                 return Fit::No;
             }
+            let within = |port| {
+                ranges
+                    .iter()
+                    .any(|&(low, high)| (low..=high).contains(&port))
+            };
             match port {
-                Some(port)
-                    if ranges
-                        .iter()
-                        .any(|(low, high)| (*low..=*high).contains(&port)) => {}
+                Some(port) if within(port) => {}
                 Some(_) => return Fit::No,
                 None => conditions.push(format!(
                     "its {side} port is {}",

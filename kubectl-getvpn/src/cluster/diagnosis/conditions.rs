@@ -5,7 +5,7 @@ use operator_core::group_member::selector::SELECTOR_FITS_NO_POD;
 use operator_core::key_server::status::KEY_SERVER_MISMATCH;
 use serde_json::Value;
 
-use super::{Finding, Severity, named, text};
+use super::{Finding, Severity, about, items, named, text};
 use crate::cluster::resources::condition;
 
 /// Reasons of conditions that hold and yet deserve a look, and their runbooks.
@@ -33,22 +33,19 @@ const REMEDIES: &[(&str, &str)] = &[
 
 /// Conditions whose `False`, or whose presence, is bad.
 pub(super) fn diagnose(object: &Value, findings: &mut Vec<Finding>) {
-    let conditions = object["status"]["conditions"].as_array();
+    let conditions = || items(&object["status"]["conditions"]);
     let (kind, name) = (text(&object["kind"]), text(&object["metadata"]["name"]));
-    if conditions.is_none_or(Vec::is_empty) {
-        findings.push(Finding {
-            severity: Severity::Warning,
-            object: named(object),
-            reason: "NotObserved".to_owned(),
-            message: "the operator has not looked at it yet".to_owned(),
-            remedy: "does the operator run, and does it serve this namespace? `kubectl get pods -A -l app.kubernetes.io/component=operator`".to_owned(),
-        });
-        return;
+    let mut found = about(named(object), findings);
+    if conditions().next().is_none() {
+        let message = "the operator has not looked at it yet";
+        let remedy = "does the operator run, and does it serve this namespace? `kubectl get pods -A -l app.kubernetes.io/component=operator`";
+        return found.warning("NotObserved", message, remedy);
     }
-    for one in conditions.into_iter().flatten() {
+    for one in conditions() {
+        let (reason, message) = (text(&one["reason"]), text(&one["message"]));
         let (aspect, status) = (text(&one["type"]), text(&one["status"]));
         let positive = matches!(
-            aspect.as_str(),
+            aspect,
             "Ready"
                 | "KeyServersAvailable"
                 | "PolicyAccepted"
@@ -62,7 +59,7 @@ pub(super) fn diagnose(object: &Value, findings: &mut Vec<Finding>) {
         );
         // `Ready` repeats what another condition says with the cause, but for a few causes of its own.
         let repeated = aspect == "Ready"
-            && conditions.into_iter().flatten().any(|other| {
+            && conditions().any(|other| {
                 other["type"] != "Ready"
                     && other["type"] != "Reconciling"
                     && other["reason"] == one["reason"]
@@ -72,56 +69,35 @@ pub(super) fn diagnose(object: &Value, findings: &mut Vec<Finding>) {
         } else {
             status == "True" && aspect != "Reconciling"
         };
-        let telling = TELLING_REASONS
-            .iter()
-            .find(|(reason, _)| positive && status == "True" && one["reason"] == *reason);
-        if let Some((reason, runbook)) = telling {
-            findings.push(Finding {
-                severity: Severity::Warning,
-                object: named(object),
-                reason: (*reason).to_owned(),
-                message: text(&one["message"]),
-                remedy: format!("see docs/how-to/runbooks/{runbook}.md"),
-            });
+        let telling = TELLING_REASONS.iter().find(|(known, _)| *known == reason);
+        if let Some((_, runbook)) = telling.filter(|_| positive && status == "True") {
+            let remedy = format!("see docs/how-to/runbooks/{runbook}.md");
+            found.warning(reason, message, &remedy);
         }
         if bad {
-            let reason = text(&one["reason"]);
-            let mismatch = reason == KEY_SERVER_MISMATCH;
             let urgent = matches!(
-                aspect.as_str(),
+                aspect,
                 "KeysCurrent"
                     | "KeyServersAvailable"
                     | "PolicyAccepted"
                     | "Accepted"
                     | TRAFFIC_IN_CLEAR
             );
+            let severity = if urgent || reason == KEY_SERVER_MISMATCH {
+                Severity::Error
+            } else {
+                Severity::Warning
+            };
+            let message = format!("{aspect} is {status}: {message}");
+            let kind = kind.to_lowercase();
+            let events = format!("`kubectl describe {kind} {name}` shows its Events");
             let known = REMEDIES.iter().find(|(known, _)| *known == reason);
-            findings.push(Finding {
-                severity: if urgent || mismatch {
-                    Severity::Error
-                } else {
-                    Severity::Warning
-                },
-                object: named(object),
-                reason,
-                message: format!("{aspect} is {status}: {}", text(&one["message"])),
-                remedy: known.map_or_else(
-                    || {
-                        let kind = kind.to_lowercase();
-                        format!("`kubectl describe {kind} {name}` shows its Events")
-                    },
-                    |(_, remedy)| (*remedy).to_owned(),
-                ),
-            });
+            let remedy = known.map_or(events.as_str(), |(_, remedy)| remedy);
+            found.add(severity, reason, &message, remedy);
         }
     }
     if kind == "GetVpnGroup" && condition(object, "Ready") == "Unknown" {
-        findings.push(Finding {
-            severity: Severity::Warning,
-            object: named(object),
-            reason: "NotReadyYet".to_owned(),
-            message: "its condition Ready is Unknown".to_owned(),
-            remedy: "wait, or look at its key servers: `kubectl getvpn keyservers`".to_owned(),
-        });
+        let remedy = "wait, or look at its key servers: `kubectl getvpn keyservers`";
+        found.warning("NotReadyYet", "its condition Ready is Unknown", remedy);
     }
 }

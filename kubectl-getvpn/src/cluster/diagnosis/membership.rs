@@ -12,7 +12,7 @@ use operator_core::selection::Selectors;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Facts, Finding, Severity, text};
+use super::{Facts, Finding, about, items, text};
 
 /// Findings about the pods of a namespace.
 pub(super) fn diagnose(facts: &Facts, findings: &mut Vec<Finding>) {
@@ -29,33 +29,24 @@ pub(super) fn diagnose(facts: &Facts, findings: &mut Vec<Finding>) {
     left_behind(facts, &selectors, findings);
     for (object, member) in objects.into_iter().zip(&members) {
         let name = member.name_any();
-        let conditions = object["status"]["conditions"].as_array();
-        let told: Vec<String> = conditions
-            .into_iter()
-            .flatten()
-            .map(|condition| text(&condition["message"]))
-            .collect();
+        let told = || items(&object["status"]["conditions"]).map(|it| text(&it["message"]));
         let pods: Vec<String> = without_sidecar(&facts.others, &name, &selectors)
             .into_iter()
             .map(|pod| format!("`{pod}`"))
-            .filter(|pod| !told.iter().any(|told| told.contains(pod)))
+            .filter(|pod| !told().any(|told| told.contains(pod)))
             .collect();
         if !pods.is_empty() {
-            findings.push(Finding {
-                severity: Severity::Error,
-                object: format!("GroupMember/{name}"),
-                reason: "NoSidecar".to_owned(),
-                message: format!(
-                    "{} that it chooses have no sidecar and send unencrypted: {}",
-                    count(pods.len()),
-                    pods.join(", ")
-                ),
-                remedy: format!(
-                    "restart them (`kubectl rollout restart`) when the operator runs and the namespace has the label `{}={}`",
-                    labels::INJECTION,
-                    labels::ENABLED
-                ),
-            });
+            let message = format!(
+                "{} that it chooses have no sidecar and send unencrypted: {}",
+                count(pods.len()),
+                pods.join(", ")
+            );
+            let remedy = format!(
+                "restart them (`kubectl rollout restart`) when the operator runs and the namespace has the label `{}={}`",
+                labels::INJECTION,
+                labels::ENABLED
+            );
+            about(format!("GroupMember/{name}"), findings).error("NoSidecar", &message, &remedy);
         }
     }
 }
@@ -63,13 +54,8 @@ pub(super) fn diagnose(facts: &Facts, findings: &mut Vec<Finding>) {
 /// Pods that became members by a GroupMember that is gone, and that no other one has taken over.
 fn left_behind(facts: &Facts, members: &Selectors<'_>, findings: &mut Vec<Finding>) {
     let mut left: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for pod in &facts.pods {
-        let Ok(pod) = Pod::deserialize(pod) else {
-            continue;
-        };
-        if !is_left_behind(&pod, members) {
-            continue;
-        }
+    let pods = facts.pods.iter().filter_map(|it| Pod::deserialize(it).ok());
+    for pod in pods.filter(|pod| is_left_behind(pod, members)) {
         let names = pod.labels().keys();
         for member in names.filter_map(|label| label.strip_prefix(labels::MEMBERSHIP_PREFIX)) {
             let pods = left.entry(member.to_owned()).or_default();
@@ -77,18 +63,13 @@ fn left_behind(facts: &Facts, members: &Selectors<'_>, findings: &mut Vec<Findin
         }
     }
     for (member, pods) in left {
-        findings.push(Finding {
-            severity: Severity::Error,
-            object: format!("GroupMember/{member}"),
-            reason: "GroupMemberGone".to_owned(),
-            message: format!(
-                "it is not there any more, and {} that joined by it are still members, with every new key: {}",
-                count(pods.len()),
-                pods.join(", ")
-            ),
-            remedy: "create a GroupMember that chooses them, under any name, or they lose Services whose pods change; to end their membership restart them (`kubectl rollout restart`), or with `placement: Node` label them `getvpn.dev/inject=disabled`, after which they send unencrypted, then `kubectl getvpn rekey GROUP --replace`"
-                .to_owned(),
-        });
+        let message = format!(
+            "it is not there any more, and {} that joined by it are still members, with every new key: {}",
+            count(pods.len()),
+            pods.join(", ")
+        );
+        let remedy = "create a GroupMember that chooses them, under any name, or they lose Services whose pods change; to end their membership restart them (`kubectl rollout restart`), or with `placement: Node` label them `getvpn.dev/inject=disabled`, after which they send unencrypted, then `kubectl getvpn rekey GROUP --replace`";
+        about(format!("GroupMember/{member}"), findings).error("GroupMemberGone", &message, remedy);
     }
 }
 

@@ -4,7 +4,7 @@
 
 use serde_json::Value;
 
-use super::{Facts, Finding, Severity, named, text};
+use super::{Facts, Finding, about, named, text};
 
 /// Seconds by which members may hear copies of one rekey apart.
 const MARGIN_SECONDS: f64 = 60.0;
@@ -16,12 +16,7 @@ pub(super) fn diagnose(facts: &Facts, findings: &mut Vec<Finding>) {
     for group in &facts.resources {
         let rekey = &group["spec"]["rekey"];
         if group["kind"] == "GetVpnGroup" && rekey["transport"] == "Multicast" {
-            of_group(
-                group,
-                &text(&rekey["multicast"]["address"]),
-                facts,
-                findings,
-            );
+            of_group(group, text(&rekey["multicast"]["address"]), facts, findings);
         }
     }
 }
@@ -47,34 +42,23 @@ fn of_group(group: &Value, address: &str, facts: &Facts, findings: &mut Vec<Find
         .map(|(pod, _)| *pod)
         .collect();
     let most = unreached.len().saturating_mul(2) > members.len();
+    let message = format!("rekeys that go to {address} do not reach it");
+    let remedy = if most {
+        "see what is said about its group".to_owned()
+    } else {
+        format!(
+            "does its network carry multicast, and {address} to it? Until then it registers again before its keys \
+             end; for a few such members stay with multicast"
+        )
+    };
     for pod in &unreached {
-        findings.push(Finding {
-            severity: Severity::Warning,
-            object: format!("Pod/{pod}"),
-            reason: "NoMulticast".to_owned(),
-            message: format!("rekeys that go to {address} do not reach it"),
-            remedy: if most {
-                "see what is said about its group".to_owned()
-            } else {
-                format!(
-                    "does its network carry multicast, and {address} to it? Until then it registers again before its keys \
-                     end; for a few such members stay with multicast"
-                )
-            },
-        });
+        about(format!("Pod/{pod}"), findings).warning("NoMulticast", &message, &remedy);
     }
     if most {
-        findings.push(Finding {
-            severity: Severity::Warning,
-            object: named(group),
-            reason: "FewHearMulticast".to_owned(),
-            message: format!(
-                "rekeys by multicast do not reach {} of {} members",
-                unreached.len(),
-                members.len()
-            ),
-            remedy: "set `rekey.transport: Unicast`".to_owned(),
-        });
+        let (unreached, all) = (unreached.len(), members.len());
+        let message = format!("rekeys by multicast do not reach {unreached} of {all} members");
+        let remedy = "set `rekey.transport: Unicast`";
+        about(named(group), findings).warning("FewHearMulticast", &message, remedy);
     }
 }
 

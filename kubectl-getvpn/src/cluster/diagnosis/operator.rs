@@ -34,16 +34,10 @@ impl Operators {
                 remedy: remedy.to_owned(),
             })
         };
-        let ready: Option<Vec<&Pod>> = self
-            .pods
-            .as_ref()
-            .map(|pods| pods.iter().filter(|pod| is_ready(pod)).collect());
-        let renewed = self
-            .leases
-            .iter()
-            .flatten()
-            .any(|lease| is_held(lease, now));
-        if let Some(ready) = &ready {
+        let leases = self.leases.as_deref().unwrap_or_default();
+        let renewed = leases.iter().any(|lease| is_held(lease, now));
+        if let Some(pods) = &self.pods {
+            let ready: Vec<&Pod> = pods.iter().filter(|pod| is_ready(pod)).collect();
             if ready.is_empty() && !renewed {
                 return found(
                     "NoOperator",
@@ -64,18 +58,13 @@ impl Operators {
                 );
             }
         }
-        let stopped = self.leases.iter().flatten().next().filter(|_| !renewed);
-        stopped.and_then(|lease| {
-            let place = lease.namespace().unwrap_or_default();
-            found(
-                "OperatorStopped",
-                format!(
-                    "nobody renews Lease {place}/{}, so no operator acts",
-                    lease.name_any()
-                ),
-                &format!("`kubectl -n {place} logs deployment/getvpn-operator` says why"),
-            )
-        })
+        let lease = leases.first().filter(|_| !renewed)?;
+        let (place, name) = (lease.namespace().unwrap_or_default(), lease.name_any());
+        found(
+            "OperatorStopped",
+            format!("nobody renews Lease {place}/{name}, so no operator acts"),
+            &format!("`kubectl -n {place} logs deployment/getvpn-operator` says why"),
+        )
     }
 }
 

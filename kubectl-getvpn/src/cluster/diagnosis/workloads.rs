@@ -2,7 +2,7 @@
 
 use operator_core::group_member::selector::SELECTOR_FITS_NO_POD;
 
-use super::{Facts, Finding, Severity, named};
+use super::{Facts, Finding, about, named};
 
 /// Findings about pods that do not exist. A selector without pods is in order where a workload would make some.
 pub(super) fn diagnose(facts: &Facts, findings: &mut Vec<Finding>) {
@@ -12,14 +12,9 @@ pub(super) fn diagnose(facts: &Facts, findings: &mut Vec<Finding>) {
         finding.reason != SELECTOR_FITS_NO_POD || !member.is_some_and(|it| has_to_come(facts, it))
     });
     for (set, message) in &facts.refused {
-        findings.push(Finding {
-            severity: Severity::Error,
-            object: format!("StatefulSet/{set}"),
-            reason: "FailedCreate".to_owned(),
-            message: format!("its pods, the key servers, are refused: {message}"),
-            remedy: "raise the quota of the namespace, or change what is named; the pods are then created by themselves"
-                .to_owned(),
-        });
+        let message = format!("its pods, the key servers, are refused: {message}");
+        let remedy = "raise the quota of the namespace, or change what is named; the pods are then created by themselves";
+        about(format!("StatefulSet/{set}"), findings).error("FailedCreate", &message, remedy);
     }
 }
 

@@ -8,20 +8,19 @@ use std::process::ExitCode;
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::ResourceExt;
-use kube::api::{ListParams, LogParams};
-use operator_core::labels;
+use operator_core::labels::{KEY_SERVER, MEMBER, ROLE};
+use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{Session, api, now, whole};
-use crate::cli::Output;
-use crate::cluster::connection::Connection;
+use super::Session;
+use super::logs::last_lines;
 use crate::cluster::connectivity::{Participant, difference, in_clear, passed, probe};
 use crate::cluster::diagnosis::{Facts, Finding, diagnose};
 use crate::cluster::error::{ClusterError, words};
 use crate::cluster::system_dump::{OPERATOR, SystemDump, container};
-use crate::cluster::table::{Column, render};
+use crate::cluster::table::{Column, render, whole};
 use crate::cluster::{member, oversight, protected, resources};
-use crate::command::{CHECKS_FAILED, Failure};
+use crate::command::{Failure, verdict};
 use crate::private_file;
 
 const FINDINGS: &[Column] = &[
@@ -55,7 +54,7 @@ type ByNamespace = BTreeMap<String, Facts>;
 impl Session {
     pub(super) async fn connectivity(&self, group: &str, most: u16) -> Result<ExitCode, Failure> {
         let to = &self.connection;
-        resources::groups(to, Some(group)).await?;
+        resources::group(to, group).await?;
         let policy = protected::policy_of(to, group).await?;
         let mut members: Vec<Participant> = resources::member_pods(to, group)
             .await?
@@ -75,12 +74,11 @@ impl Session {
         members.sort_by(|one, other| one.pod.cmp(&other.pod));
         members.truncate(usize::from(most));
         if members.len() < 2 {
-            return Err(ClusterError::Usage(format!(
+            return Err(Failure::usage(format!(
                 "group {group} has {} pods whose sidecars run in namespace {}; a test needs two",
                 members.len(),
                 to.namespace
-            ))
-            .into());
+            )));
         }
         let mut pairs = Vec::new();
         for from in &members {
@@ -90,11 +88,10 @@ impl Session {
         }
         if pairs.iter().all(|(_, _, flow)| flow.is_none()) {
             let names: Vec<&str> = members.iter().map(|it| it.pod.as_str()).collect();
-            return Err(ClusterError::Usage(format!(
+            return Err(Failure::usage(format!(
                 "group {group} protects nothing between any two of {}, so there is nothing to test; `kubectl getvpn encrypt-status POD` shows the rules",
                 names.join(", ")
-            ))
-            .into());
+            )));
         }
         let mut before = BTreeMap::new();
         for Participant { pod, .. } in &members {
@@ -110,19 +107,13 @@ impl Session {
             differences.push(difference(pod, before, &after));
         }
         let whole_test = passed(&probes);
-        if matches!(self.output, Output::Json | Output::Yaml) {
+        if self.output.is_whole() {
             let all = json!({"passed": whole_test, "probes": probes, "members": differences});
             say_text!("{}", whole(self.output, &all));
         } else {
-            let rows = |list| match list {
-                Value::Array(rows) => rows,
-                _ => Vec::new(),
-            };
-            say!("{}", render(self.output, &rows(json!(probes)), PROBES));
-            say!(
-                "All traffic of these members meanwhile\n{}",
-                render(self.output, &rows(json!(differences)), DIFFERENCES)
-            );
+            say!("{}", render(self.output, &values(&probes), PROBES));
+            let table = render(self.output, &values(&differences), DIFFERENCES);
+            say!("All traffic of these members meanwhile\n{table}");
             let count = |answer| probes.iter().filter(|it| it.answered == answer).count();
             let (answered, silent) = (count(Some(true)), count(Some(false)));
             say!(
@@ -137,7 +128,7 @@ impl Session {
     pub(super) async fn diagnose(&self) -> Result<ExitCode, Failure> {
         let facts = self.facts().await?;
         let findings = judged(&facts);
-        let tables = matches!(self.output, Output::Table | Output::Wide);
+        let tables = self.output.is_table();
         if tables && findings.is_empty() {
             let count = |part: fn(&Facts) -> usize| facts.values().map(part).sum::<usize>();
             say!(
@@ -183,7 +174,8 @@ impl Session {
             let facts = all.entry(namespace(&row["namespace"]));
             facts.or_default().key_servers.push(row);
         }
-        for pod in self.pods().await? {
+        let ours = format!("{ROLE} in ({KEY_SERVER}, {MEMBER})");
+        for pod in to.list::<Pod>(Some(&ours), "list pods").await? {
             let (name, own) = (pod.name_any(), pod.namespace().unwrap_or_default());
             let facts = all.entry(own.clone()).or_default();
             // What does not run says why in its container's state.
@@ -213,61 +205,23 @@ impl Session {
     }
 
     async fn resources(&self) -> Result<Vec<Value>, ClusterError> {
-        let to = &self.connection;
-        let all = ListParams::default();
-        let failed = |source| api("list resources".to_owned(), source);
-        let groups = to
-            .listed::<GetVpnGroup>()
-            .list(&all)
-            .await
-            .map_err(failed)?;
-        let associations = to.listed::<SecurityAssociation>().list(&all).await;
-        let members = to
-            .listed::<GroupMember>()
-            .list(&all)
-            .await
-            .map_err(failed)?;
-        Ok(groups
-            .iter()
-            .map(|it| json!(it))
-            .chain(associations.map_err(failed)?.iter().map(|it| json!(it)))
-            .chain(members.iter().map(|it| json!(it)))
-            .collect())
-    }
-
-    /// Pods of key servers, and those with a sidecar.
-    async fn pods(&self) -> Result<Vec<Pod>, ClusterError> {
-        let selector = format!(
-            "{} in ({}, {})",
-            labels::ROLE,
-            labels::KEY_SERVER,
-            labels::MEMBER
-        );
-        let pods = self.connection.listed::<Pod>();
-        let listed = pods.list(&ListParams::default().labels(&selector)).await;
-        Ok(listed
-            .map_err(|source| api("list pods".to_owned(), source))?
-            .items)
+        let (to, doing) = (&self.connection, "list resources");
+        let groups = to.list::<GetVpnGroup>(None, doing).await?;
+        let associations = to.list::<SecurityAssociation>(None, doing).await;
+        let members = to.list::<GroupMember>(None, doing).await?;
+        Ok([values(&groups), values(&associations?), values(&members)].concat())
     }
 
     /// Pods of the operator, which is in a namespace of its own: the named one, or whichever it is.
     async fn operator(&self, namespace: Option<&str>) -> Result<Vec<Value>, ClusterError> {
         let own = &self.connection;
-        let to = match namespace {
-            Some(namespace) => own.within(namespace),
-            None => Connection {
-                all_namespaces: true,
-                ..own.clone()
-            },
-        };
-        let pods = to.listed::<Pod>();
-        let listed = pods.list(&ListParams::default().labels(OPERATOR)).await;
-        let listed = listed.map_err(|source| api("list the operator's pods".to_owned(), source))?;
-        if listed.items.is_empty() {
+        let to = namespace.map_or_else(|| own.everywhere(), |it| own.within(it));
+        let pods: Vec<Pod> = to.list(Some(OPERATOR), "list the operator's pods").await?;
+        if pods.is_empty() {
             let message = format!("no pod has the labels {OPERATOR}");
             return Err(ClusterError::Usage(message));
         }
-        Ok(listed.iter().map(|pod| json!(pod)).collect())
+        Ok(values(&pods))
     }
 
     pub(super) async fn system_dump(
@@ -276,27 +230,19 @@ impl Session {
         operator_namespace: Option<&str>,
     ) -> Result<ExitCode, Failure> {
         let to = &self.connection;
-        let file = |action| {
-            let path = path.to_owned();
-            move |source| ClusterError::File {
-                action,
-                path,
-                source,
-            }
-        };
         let facts = self.facts().await?;
         let findings = judged(&facts);
-        let events = to.listed::<Event>().list(&ListParams::default()).await;
-        let events = events.map_err(|source| api("list Events".to_owned(), source))?;
+        let events = to.list::<Event>(None, "list Events").await?;
         let operator = self.operator(operator_namespace).await;
         if let Err(error) = &operator {
             runtime::complain!(
                 "note: the file will lack the operator: {error}. Name its namespace with --operator-namespace, or ask someone who may read pods there"
             );
         }
-        let out = private_file::create(path).map_err(file("create"))?;
-        let written = || file("write");
-        let mut dump = SystemDump::new(BufWriter::new(out), "getvpn-sysdump", now() / 1000);
+        let out = private_file::create(path).map_err(ClusterError::file("create", path))?;
+        let written = ClusterError::file("write", path);
+        let now = runtime::clock::since_epoch().as_secs();
+        let mut dump = SystemDump::new(BufWriter::new(out), "getvpn-sysdump", now);
         type Part = (&'static str, fn(&Facts) -> &Vec<Value>);
         let parts: [Part; 3] = [
             ("resources", |facts| &facts.resources),
@@ -305,27 +251,26 @@ impl Session {
         ];
         for (name, part) in parts {
             let objects: Vec<Value> = facts.values().flat_map(part).cloned().collect();
-            dump.objects(name, &objects).map_err(written())?;
+            dump.objects(name, &objects).map_err(&written)?;
         }
-        let events: Vec<Value> = events.iter().map(|it| json!(it)).collect();
-        dump.objects("events", &events).map_err(written())?;
+        dump.objects("events", &values(&events)).map_err(&written)?;
         dump.objects_or_reason("operator", &operator)
-            .map_err(written())?;
+            .map_err(&written)?;
         for (namespace, facts) in &facts {
             for (pod, state) in &facts.members {
                 let name = format!("members/{namespace}.{pod}.json");
-                dump.text(&name, &format!("{state:#}")).map_err(written())?;
+                dump.text(&name, &format!("{state:#}")).map_err(&written)?;
             }
         }
         let pods = facts.values().flat_map(|facts| &facts.pods);
         for pod in pods.chain(operator.iter().flatten()) {
             let (name, text) = self.pod_log(pod).await;
             dump.text(&format!("logs/{name}.log"), &text)
-                .map_err(written())?;
+                .map_err(&written)?;
         }
         dump.text("findings.json", &format!("{:#}", json!(rows(&findings))))
-            .map_err(written())?;
-        let files = dump.finish().map_err(written())?;
+            .map_err(&written)?;
+        let files = dump.finish().map_err(&written)?;
         say!(
             "{}: {files} files, {} findings. No Secret was read for it; look through it before you give it away.",
             path.display(),
@@ -338,11 +283,7 @@ impl Session {
     async fn pod_log(&self, pod: &Value) -> (String, String) {
         let name = pod["metadata"]["name"].as_str().unwrap_or_default();
         let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
-        let parameters = LogParams {
-            container: Some(container(pod).to_owned()),
-            tail_lines: Some(LOG_LINES),
-            ..LogParams::default()
-        };
+        let parameters = last_lines(container(pod), LOG_LINES);
         let pods = self.connection.within(namespace).named::<Pod>();
         let text = pods.logs(name, &parameters).await;
         let text = text.unwrap_or_else(|error| format!("no log: {}\n", words(&error)));
@@ -352,32 +293,24 @@ impl Session {
 
 /// What is wrong in each namespace, the most urgent first.
 fn judged(facts: &ByNamespace) -> Vec<(&str, Finding)> {
-    let mut findings: Vec<(&str, Finding)> = facts
-        .iter()
-        .flat_map(|(namespace, facts)| {
-            let findings = diagnose(facts).into_iter();
-            findings.map(move |finding| (namespace.as_str(), finding))
-        })
-        .collect();
+    let mut findings = Vec::new();
+    for (namespace, facts) in facts {
+        let found = diagnose(facts).into_iter();
+        findings.extend(found.map(|finding| (namespace.as_str(), finding)));
+    }
     findings.sort_by_key(|(_, finding)| finding.severity);
     findings
 }
 
 fn rows(findings: &[(&str, Finding)]) -> Vec<Value> {
-    findings
-        .iter()
-        .map(|(namespace, finding)| {
-            let mut row = json!(finding);
-            row["namespace"] = (*namespace).into();
-            row
-        })
-        .collect()
+    let rows = findings.iter().map(|(namespace, finding)| {
+        let mut row = json!(finding);
+        row["namespace"] = (*namespace).into();
+        row
+    });
+    rows.collect()
 }
 
-fn verdict(fine: bool) -> ExitCode {
-    if fine {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::from(CHECKS_FAILED)
-    }
+fn values(objects: &[impl Serialize]) -> Vec<Value> {
+    objects.iter().map(|it| json!(it)).collect()
 }

@@ -8,8 +8,9 @@ use kube::api::ListParams;
 use kube::{Api, Resource, ResourceExt};
 use operator_core::labels;
 
+use crate::cli::ClusterArguments;
 use crate::cli::completion::{Candidates, Objects};
-use crate::cluster::connection::{Choice, Connection};
+use crate::cluster::connection::Connection;
 
 /// Who presses Tab does not wait longer.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -19,9 +20,9 @@ pub(crate) fn names(candidates: &Candidates) -> Vec<String> {
     let Some(objects) = candidates.objects else {
         return Vec::new();
     };
-    let mut choice = Choice {
+    let mut choice = ClusterArguments {
         request_timeout: Some(PATIENCE),
-        ..Choice::default()
+        ..ClusterArguments::default()
     };
     for (option, value) in &candidates.options {
         match option.as_str() {
@@ -33,10 +34,7 @@ pub(crate) fn names(candidates: &Candidates) -> Vec<String> {
             _ => {}
         }
     }
-    let executor = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let Ok(executor) = executor else {
+    let Ok(executor) = super::executor() else {
         return Vec::new();
     };
     let asked = executor.block_on(async {

@@ -4,11 +4,10 @@ use std::process::ExitCode;
 
 use serde_json::{Value, json};
 
-use super::{Session, now, whole};
-use crate::cli::Output;
+use super::Session;
 use crate::cluster::diagnosis::{Facts, diagnose};
-use crate::cluster::table::{Column, page, render};
-use crate::cluster::{member, resources};
+use crate::cluster::table::{self, Column, items, page, render, whole};
+use crate::cluster::{member, reference, resources};
 use crate::command::Failure;
 
 const MEMBER_KEYS: &[Column] = &[
@@ -44,47 +43,37 @@ impl Session {
         };
         let servers = resources::key_server_rows(to, Some(group)).await?;
         // A group without an answering key server still has a page.
-        let members = resources::member_rows(to, Some(group), now()).await;
+        let members = resources::member_rows(to, Some(group)).await;
         let members_error = members.as_ref().err().map(ToString::to_string);
         let members = members.unwrap_or_default();
-        if matches!(self.output, Output::Json | Output::Yaml) {
+        if self.output.is_whole() {
             let all = json!({
                 "group": object, "keyServers": servers, "members": members, "membersError": members_error,
             });
             say_text!("{}", whole(self.output, &all));
             return Ok(ExitCode::SUCCESS);
         }
-        let text = |pointer: &str| match object.pointer(pointer) {
-            None | Some(Value::Null) => "-".to_owned(),
-            Some(Value::String(text)) => text.clone(),
-            Some(other) => other.to_string(),
-        };
+        let text = |pointer: &str| table::text(object.pointer(pointer).unwrap_or(&Value::Null));
+        let name = format!("{}/{group} (id {})", to.namespace, text("/spec/groupID"));
+        let policy = format!(
+            "revision {}, {} permit rules, {} security associations",
+            text("/status/policy/revision"),
+            text("/status/policy/permitRules"),
+            text("/status/policy/securityAssociations")
+        );
+        let keys = format!(
+            "epoch {}, last rekey {} (acknowledged {}), next {}",
+            text("/status/keys/epoch"),
+            text("/status/keys/lastRekeyTime"),
+            text("/status/keys/lastRekeyAcknowledged"),
+            text("/status/keys/nextRekeyTime")
+        );
         let lines = [
-            (
-                "Name",
-                format!("{}/{group} (id {})", to.namespace, text("/spec/groupID")),
-            ),
+            ("Name", name),
             ("Ready", text("/ready")),
             ("Rekey", text("/spec/rekey/transport")),
-            (
-                "Policy",
-                format!(
-                    "revision {}, {} permit rules, {} security associations",
-                    text("/status/policy/revision"),
-                    text("/status/policy/permitRules"),
-                    text("/status/policy/securityAssociations")
-                ),
-            ),
-            (
-                "Keys",
-                format!(
-                    "epoch {}, last rekey {} (acknowledged {}), next {}",
-                    text("/status/keys/epoch"),
-                    text("/status/keys/lastRekeyTime"),
-                    text("/status/keys/lastRekeyAcknowledged"),
-                    text("/status/keys/nextRekeyTime")
-                ),
-            ),
+            ("Policy", policy),
+            ("Keys", keys),
             ("Signing key", text("/status/signingKey/fingerprint")),
         ];
         say!("{}", page("Group", &lines));
@@ -118,38 +107,26 @@ impl Session {
     }
 
     pub(super) async fn encrypt_status(&self, pod: &str) -> Result<ExitCode, Failure> {
-        let state = member::state(&self.connection, pod).await?;
-        if matches!(self.output, Output::Json | Output::Yaml) {
+        let pod = reference::pod(&self.connection, pod).await?;
+        let state = member::state(&self.connection, &pod).await?;
+        if self.output.is_whole() {
             say_text!("{}", whole(self.output, &state));
             return Ok(ExitCode::SUCCESS);
         }
+        let (guard, packets) = (&state["guard"], &state["packets"]);
         let lines = [
             ("Ready", readiness(&state)),
-            ("Firewall rules", state["guard"]["installed"].to_string()),
-            ("Encrypted packets", state["packets"]["sent"].to_string()),
-            (
-                "Decrypted packets",
-                state["packets"]["received"].to_string(),
-            ),
+            ("Firewall rules", guard["installed"].to_string()),
+            ("Encrypted packets", packets["sent"].to_string()),
+            ("Decrypted packets", packets["received"].to_string()),
             ("Drops", counters(&state["drops"])),
-            (
-                "Unencrypted packets dropped",
-                counters(&state["guard"]["drops"]),
-            ),
-            ("Clear by exception", counters(&state["guard"]["bypassed"])),
-            (
-                "Source in no permit",
-                counters(&state["guard"]["unmatched"]),
-            ),
+            ("Unencrypted packets dropped", counters(&guard["drops"])),
+            ("Clear by exception", counters(&guard["bypassed"])),
+            ("Source in no permit", counters(&guard["unmatched"])),
         ];
-        say!(
-            "{}",
-            page(
-                &format!("Member {}/{pod}", self.connection.namespace),
-                &lines
-            )
-        );
-        for group in state["groups"].as_array().into_iter().flatten() {
+        let heading = format!("Member {}/{pod}", self.connection.namespace);
+        say!("{}", page(&heading, &lines));
+        for group in items(&state["groups"]) {
             say!(
                 "Group number {}: registered {} with {}",
                 group["groupID"],
@@ -209,6 +186,7 @@ fn counters(value: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::Output;
 
     #[test]
     fn a_member_that_is_not_ready_says_in_one_line_what_is_missing() {

@@ -8,12 +8,12 @@ use futures::TryStreamExt;
 use kube::api::{ListParams, WatchParams};
 use serde_json::Value;
 
-use super::{Session, now, whole};
-use crate::cli::Output;
+use super::Session;
+use crate::cli::Listing;
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::resources;
-use crate::cluster::table::{Column, render, with_namespace};
+use crate::cluster::table::{Column, render, whole, with_namespace};
 use crate::command::Failure;
 
 /// What can be listed.
@@ -51,7 +51,7 @@ impl List {
         match self {
             Self::Groups => resources::group_rows(to, group).await,
             Self::KeyServers => resources::key_server_rows(to, group).await,
-            Self::Members => resources::member_rows(to, group, now()).await,
+            Self::Members => resources::member_rows(to, group).await,
             Self::Evicted => resources::evicted_rows(to, group).await,
             Self::Keys => resources::key_rows(to, group).await,
         }
@@ -60,26 +60,19 @@ impl List {
 
 impl Session {
     /// Prints a list. A group that could not be asked is a row too, without a name and with the reason.
-    pub(super) async fn list(
-        &self,
-        list: List,
-        group: Option<&str>,
-        watch: bool,
-    ) -> Result<ExitCode, Failure> {
-        if watch {
+    pub(super) async fn list(&self, list: List, listing: Listing) -> Result<ExitCode, Failure> {
+        let group = listing.group.as_deref();
+        if listing.watch {
             return self.follow(list, group).await;
         }
         let rows = list.rows(&self.connection, group).await?;
-        if matches!(
-            (list, self.output),
-            (List::Groups, Output::Json | Output::Yaml)
-        ) {
+        if matches!(list, List::Groups) && self.output.is_whole() {
             let manifests = resources::manifests(&rows, group.is_some());
             say_text!("{}", whole(self.output, &manifests));
         } else {
             say_text!("{}", self.table(list, &rows));
         }
-        if rows.is_empty() && matches!(self.output, Output::Table | Output::Wide) {
+        if rows.is_empty() && self.output.is_table() {
             let noun = list.noun();
             match (group, self.connection.all_namespaces) {
                 (Some(group), _) => runtime::complain!("{group} has no {noun}"),
@@ -105,9 +98,9 @@ impl Session {
     /// Prints a list, and from then on every row that is new or another. The status of groups changes with key servers,
     /// members and keys, so that is what is waited for.
     async fn follow(&self, list: List, group: Option<&str>) -> Result<ExitCode, Failure> {
-        if !matches!(self.output, Output::Table | Output::Wide) {
+        if !self.output.is_table() {
             let message = "--watch is for tables, with `-o table` or `-o wide`";
-            return Err(ClusterError::Usage(message.to_owned()).into());
+            return Err(Failure::usage(message));
         }
         let to = &self.connection;
         let groups = to.listed::<GetVpnGroup>();

@@ -9,7 +9,7 @@ use operator_core::group_member::pods::has_member_on_node;
 use operator_core::key_server::build as key_server;
 use operator_core::labels;
 
-use super::{Session, api};
+use super::Session;
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::{host_of, own_key_servers, pods_of};
 use crate::cluster::{member, reference, resources};
@@ -17,6 +17,15 @@ use crate::command::Failure;
 
 /// Lines of an agent in which those of one pod are looked for.
 const LINES_OF_AGENT: i64 = 20_000;
+
+/// Asks for the end of a container's log.
+pub(super) fn last_lines(container: &str, lines: i64) -> LogParams {
+    LogParams {
+        container: Some(container.to_owned()),
+        tail_lines: Some(lines),
+        ..LogParams::default()
+    }
+}
 
 impl Session {
     pub(super) async fn logs(&self, name: &str, tail: i64) -> Result<ExitCode, Failure> {
@@ -31,7 +40,7 @@ impl Session {
                     name.to_owned()
                 };
                 let found = pods.get_opt(&pod).await;
-                let found = found.map_err(|source| api(format!("read pod {pod}"), source))?;
+                let found = found.map_err(ClusterError::api(format!("read pod {pod}")))?;
                 (pod, found)
             }
         };
@@ -50,30 +59,23 @@ impl Session {
             }
             None => {
                 // Also says whether there is such a group.
-                let found = resources::groups(&self.connection, Some(name)).await?;
-                found.iter().try_for_each(own_key_servers)?;
-                let host = found.first().map(host_of).unwrap_or_default();
+                let group = resources::group(&self.connection, name).await?;
+                own_key_servers(&group)?;
+                let host = host_of(&group);
                 let listed = pods_of(&pods, &host).await?;
                 if listed.is_empty() {
                     let message = format!(
                         "there is no pod of any; see `kubectl -n {} describe getvpngroup {host}`",
                         self.connection.namespace
                     );
-                    return Err(ClusterError::KeyServers {
-                        group: host,
-                        message,
-                    }
-                    .into());
+                    let group = host;
+                    return Err(ClusterError::KeyServers { group, message }.into());
                 }
                 let names = listed.iter().map(ResourceExt::name_any).collect();
                 (names, key_server::CONTAINER)
             }
         };
-        let parameters = LogParams {
-            container: Some(container.to_owned()),
-            tail_lines: Some(tail),
-            ..LogParams::default()
-        };
+        let parameters = last_lines(container, tail);
         let mut code = ExitCode::SUCCESS;
         for pod in names {
             match pods.logs(&pod, &parameters).await {
@@ -84,7 +86,7 @@ impl Session {
                 }
                 // The others are wanted most when one has not even started.
                 Err(source) => {
-                    let error = api(format!("read the log of {pod}"), source);
+                    let error = ClusterError::api(format!("read the log of {pod}"))(source);
                     runtime::complain!("error: {error}");
                     code = ExitCode::FAILURE;
                 }
@@ -96,14 +98,10 @@ impl Session {
     /// What the agent of a pod's node logged of the pod's member: the last of its own last lines.
     async fn log_of_agent(&self, pod: &Pod, tail: i64) -> Result<ExitCode, Failure> {
         let (namespace, agent) = member::agent_of(&self.connection, pod).await?;
-        let parameters = LogParams {
-            container: Some(member::AGENT.to_owned()),
-            tail_lines: Some(LINES_OF_AGENT),
-            ..LogParams::default()
-        };
+        let parameters = last_lines(member::AGENT, LINES_OF_AGENT);
         let there = self.connection.within(&namespace).named::<Pod>();
         let text = there.logs(&agent, &parameters).await;
-        let text = text.map_err(|source| api(format!("read the log of {agent}"), source))?;
+        let text = text.map_err(ClusterError::api(format!("read the log of {agent}")))?;
         let uid = pod.uid().unwrap_or_default();
         let lines: Vec<&str> = text.lines().filter(|line| line.contains(&uid)).collect();
         let before = lines

@@ -4,23 +4,19 @@ use std::process::ExitCode;
 
 use crds::v1alpha1::{GroupMember, NetworkPolicyMode};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kube::api::ListParams;
 use operator_core::network_policies::for_the_network;
 use serde_json::json;
 
-use super::{Session, whole};
-use crate::cli::Output;
-use crate::cluster::error::ClusterError;
+use super::Session;
+use crate::cluster::table::whole;
 use crate::command::Failure;
 
 impl Session {
     /// Writes them as `kubectl apply` takes them.
     pub(super) async fn network_policies(&self) -> Result<ExitCode, Failure> {
-        let (to, all) = (&self.connection, ListParams::default());
-        let policies = to.listed::<NetworkPolicy>().list(&all).await;
-        let policies = policies.map_err(ClusterError::api("list NetworkPolicies"))?;
-        let members = to.listed::<GroupMember>().list(&all).await;
-        let members = members.map_err(ClusterError::api("list GroupMembers"))?;
+        let to = &self.connection;
+        let policies: Vec<NetworkPolicy> = to.list(None, "list NetworkPolicies").await?;
+        let members: Vec<GroupMember> = to.list(None, "list GroupMembers").await?;
         let beside: Vec<NetworkPolicy> = policies.iter().filter_map(for_the_network).collect();
         let enforced =
             |member: &GroupMember| member.spec.network_policies == NetworkPolicyMode::Enforce;
@@ -32,11 +28,7 @@ impl Session {
             );
         }
         let list = json!({ "apiVersion": "v1", "kind": "List", "items": beside });
-        let form = match self.output {
-            Output::Json => Output::Json,
-            Output::Name | Output::Table | Output::Wide | Output::Yaml => Output::Yaml,
-        };
-        say_text!("{}", whole(form, &list));
+        say_text!("{}", whole(self.output, &list));
         Ok(ExitCode::SUCCESS)
     }
 }

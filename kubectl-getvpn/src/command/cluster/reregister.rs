@@ -7,14 +7,13 @@ use crds::v1alpha1::GroupMember;
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
-use kube::api::ListParams;
 use operator_core::labels;
 use serde_json::Value;
 
 use super::Session;
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
-use crate::cluster::{member, resources};
+use crate::cluster::{member, reference, resources};
 use crate::command::Failure;
 
 /// Members that register at the same time: key servers have others to answer meanwhile.
@@ -32,6 +31,7 @@ impl Session {
         dry_run: bool,
     ) -> Result<ExitCode, Failure> {
         let to = &self.connection;
+        let pod = &reference::pod(to, pod).await?;
         if dry_run {
             // Only a sidecar that answers can be asked to.
             member::state(to, pod).await?;
@@ -49,17 +49,10 @@ impl Session {
         dry_run: bool,
     ) -> Result<ExitCode, Failure> {
         let to = &self.connection;
-        let found = resources::groups(to, Some(group)).await?;
-        let Some(number) = found.first().map(|found| found.spec.group_id) else {
-            return Ok(ExitCode::FAILURE);
-        };
+        let number = resources::group(to, group).await?.spec.group_id;
         let pods = resources::member_pods(to, group).await?;
-        let members = to.named::<GroupMember>();
-        let members = members
-            .list(&ListParams::default())
-            .await
-            .map_err(ClusterError::api("list GroupMembers"))?;
-        let machines = machines(&members.items, &pods, group);
+        let members = to.here().list(None, "list GroupMembers").await?;
+        let machines = machines(&members, &pods, group);
         if !machines.is_empty() {
             runtime::complain!(
                 "note: gateways and VMs are not reached from here: {}. On each of them, run `gm-sidecar reregister --config /etc/getvpn/gm.yaml`",
@@ -74,11 +67,10 @@ impl Session {
             .collect();
         names.sort();
         if names.is_empty() {
-            return Err(ClusterError::Usage(format!(
+            return Err(Failure::usage(format!(
                 "group {group} has no pods whose sidecars run in namespace {}",
                 to.namespace
-            ))
-            .into());
+            )));
         }
         if dry_run {
             for pod in &names {

@@ -79,11 +79,7 @@ impl Session {
                 overwrite,
             } => {
                 let encrypted_pem =
-                    runtime::text::read(&file).map_err(|source| ClusterError::File {
-                        action: "read",
-                        path: file,
-                        source,
-                    })?;
+                    runtime::text::read(&file).map_err(ClusterError::file("read", &file))?;
                 let servers = self.key_servers(&group).await?;
                 let mut request = SigningKeyImportRequest {
                     label,
@@ -144,19 +140,15 @@ fn passphrase(is_new: bool) -> Result<Zeroizing<String>, ClusterError> {
         let mut line = Zeroizing::new(String::new());
         stdin.lock().read_line(&mut line).map(|_| line)
     };
-    let unreadable = |source| ClusterError::File {
-        action: "read",
-        path: "the passphrase from standard input".into(),
-        source,
-    };
-    let line = read.map_err(unreadable)?;
+    let unreadable = ClusterError::file("read", "the passphrase from standard input");
+    let line = read.map_err(&unreadable)?;
     let passphrase = Zeroizing::new(line.trim_end_matches(['\n', '\r']).to_owned());
     if passphrase.chars().count() < SHORTEST {
         return Err(ClusterError::Usage(format!(
             "the passphrase has fewer than {SHORTEST} characters"
         )));
     }
-    if is_new && stdin.is_terminal() && typed("Once more: ").map_err(unreadable)? != passphrase {
+    if is_new && stdin.is_terminal() && typed("Once more: ").map_err(&unreadable)? != passphrase {
         let message = "the two passphrases differ; nothing was exported";
         return Err(ClusterError::Usage(message.to_owned()));
     }

@@ -9,8 +9,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use super::show;
-use crate::command::CHECKS_FAILED;
-use testbed::capture::{Audit, AuditReport, CaptureFile, Frame, LiveCapture};
+use crate::command::verdict;
+use testbed::capture::{Audit, CaptureFile, Frame, LiveCapture};
 use testbed::error::LabError;
 use testbed::namespace;
 use testbed::state::Lab;
@@ -87,13 +87,5 @@ pub(super) fn capture(
     }
     let report = audit.report(dropped);
     show::capture(&report)?;
-    Ok(verdict(&report))
-}
-
-fn verdict(report: &AuditReport) -> ExitCode {
-    if report.is_clean() {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::from(CHECKS_FAILED)
-    }
+    Ok(verdict(report.is_clean()))
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::cli::Output;
-use crate::cluster::table::aligned;
+use crate::cluster::table::{aligned, items, text, whole};
 use testbed::admin::Admin;
 use testbed::capture::AuditReport;
 use testbed::control;
@@ -20,8 +20,7 @@ pub(crate) fn status(lab: &Lab, output: Output) -> Result<(), LabError> {
     let members: Vec<Value> = lab.members().map(member).collect();
     let all = json!({ "lab": lab.name, "keyServers": key_servers, "members": members });
     match output {
-        Output::Json => say!("{all:#}"),
-        Output::Yaml => say_text!("{}", serde_saphyr::to_string(&all).unwrap_or_default()),
+        Output::Json | Output::Yaml => say_text!("{}", whole(output, &all)),
         Output::Name | Output::Table | Output::Wide => {
             say!("{}", key_server_table(&key_servers, output == Output::Wide));
             let names = lab.groups.iter().map(|group| &group.policy);
@@ -35,27 +34,22 @@ pub(crate) fn status(lab: &Lab, output: Output) -> Result<(), LabError> {
 }
 
 fn key_server(admin: &Admin, node: &Node) -> Value {
-    let answer = if node.is_running() {
-        admin.status(node).ok()
-    } else {
-        None
-    };
+    let answer = node.is_running().then(|| admin.status(node).ok()).flatten();
     json!({
         "name": node.name,
         "running": node.is_running(),
         "priority": node.priority,
         "identity": node.identity,
         "registration": node.addresses.ipv4,
-        "status": answer.and_then(|status| serde_json::to_value(status).ok()),
+        "status": answer,
     })
 }
 
 fn member(node: &Node) -> Value {
-    let answer = if node.is_running() {
-        control::status(node).ok()
-    } else {
-        None
-    };
+    let answer = node
+        .is_running()
+        .then(|| control::status(node).ok())
+        .flatten();
     json!({
         "name": node.name,
         "running": node.is_running(),
@@ -65,30 +59,15 @@ fn member(node: &Node) -> Value {
     })
 }
 
-/// Text of a value for a table.
-fn text(value: &Value) -> String {
-    match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    }
-}
-
 /// The sum of an object's numbers.
 fn sum(counters: &Value) -> u64 {
-    let counters = counters.as_object();
-    counters.map_or(0, |counters| {
-        counters.values().filter_map(Value::as_u64).sum()
-    })
+    let counters = counters.as_object().into_iter().flatten();
+    counters.filter_map(|(_, count)| count.as_u64()).sum()
 }
 
 fn key_server_table(key_servers: &[Value], wide: bool) -> String {
-    let mut rows = String::from("KEY SERVER\tROLE\tPRIORITY\tTERM\tAPPLIED\tMEMBERS\tNEXT REKEY");
-    rows.push_str(if wide {
-        "\tIDENTITY\tREGISTRATION\n"
-    } else {
-        "\n"
-    });
+    let headings = "KEY SERVER\tROLE\tPRIORITY\tTERM\tAPPLIED\tMEMBERS\tNEXT REKEY";
+    let mut rows = vec![heading(headings, wide.then_some("IDENTITY\tREGISTRATION"))];
     for server in key_servers {
         let status = &server["status"];
         let role = match (&server["running"], &status["role"]) {
@@ -98,43 +77,36 @@ fn key_server_table(key_servers: &[Value], wide: bool) -> String {
             _ if without_vote(server) => "Learner".to_owned(),
             (_, role) => text(role),
         };
-        let groups = status["groups"].as_array().cloned().unwrap_or_default();
-        let members: u64 = groups
-            .iter()
-            .filter_map(|group| group["members"].as_u64())
-            .sum();
-        let next = groups
-            .iter()
-            .filter_map(|group| group["nextRekeyMs"].as_u64())
-            .min();
-        let next = next.map_or_else(|| "-".to_owned(), |next| format!("{} s", next / 1000));
-        rows.push_str(&format!(
-            "{}\t{role}\t{}\t{}\t{}\t{members}\t{next}",
+        let numbers =
+            |field: &'static str| items(&status["groups"]).filter_map(move |it| it[field].as_u64());
+        let next = numbers("nextRekeyMs").min();
+        let mut row = vec![
             text(&server["name"]),
+            role,
             text(&server["priority"]),
             text(&status["term"]),
             text(&status["appliedIndex"]),
-        ));
+            numbers("members").sum::<u64>().to_string(),
+            next.map_or_else(|| "-".to_owned(), |next| format!("{} s", next / 1000)),
+        ];
         if wide {
-            rows.push_str(&format!(
-                "\t{}\t{}",
-                text(&server["identity"]),
-                text(&server["registration"])
-            ));
+            row.extend([text(&server["identity"]), text(&server["registration"])]);
         }
-        rows.push('\n');
+        rows.push(row);
     }
-    aligned(&rows)
+    aligned(rows)
+}
+
+/// The first row of a table, from names with tabs between them.
+fn heading(always: &str, wide: Option<&str>) -> Vec<String> {
+    always.split('\t').chain(wide).map(str::to_owned).collect()
 }
 
 /// Whether a key server that follows another has no vote.
 fn without_vote(server: &Value) -> bool {
     let status = &server["status"];
-    let peers = status["peers"].as_array().cloned().unwrap_or_default();
-    status["role"] == "Secondary"
-        && peers
-            .iter()
-            .any(|peer| peer["name"] == server["name"] && peer["voter"] == false)
+    let is_learner = |peer: &Value| peer["name"] == server["name"] && peer["voter"] == false;
+    status["role"] == "Secondary" && items(&status["peers"]).any(is_learner)
 }
 
 /// Whether a member takes part in a group, and if not, why.
@@ -154,50 +126,35 @@ fn registered(member: &Value, group: &Value) -> String {
 /// `groups` are the names of groups by their numbers. What is not encrypted because no rule covers its source is in the
 /// column UNMATCHED.
 fn member_table(members: &[Value], groups: &[(u32, &str)], wide: bool) -> String {
-    let mut rows = String::from(
-        "MEMBER\tADDRESS\tGROUP\tREGISTERED\tKEY SERVER\tSENDER-ID\tSENT\tRECEIVED\tDROPS\tCLEAR DROPPED\tUNMATCHED",
-    );
-    rows.push_str(if wide { "\tTRAFFIC KEYS\n" } else { "\n" });
+    let headings = "MEMBER\tADDRESS\tGROUP\tREGISTERED\tKEY SERVER\tSENDER-ID\tSENT\tRECEIVED\tDROPS\tCLEAR DROPPED\tUNMATCHED";
+    let mut rows = vec![heading(headings, wide.then_some("TRAFFIC KEYS"))];
     for member in members {
         let status = &member["status"];
         // What the data path dropped, by cause, and what the kernel's rules dropped for being unencrypted.
-        let drops = sum(&status["drops"]);
-        let clear = sum(&status["guard"]["drops"]);
-        let unmatched = sum(&status["guard"]["unmatched"]);
-        let memberships = status["groups"]
-            .as_array()
-            .cloned()
-            .unwrap_or_else(|| vec![Value::Null]);
-        for group in memberships {
-            let named = groups
-                .iter()
-                .find(|(number, _)| group["groupID"] == *number);
-            rows.push_str(&format!(
-                "{}\t{}\t{}\t{}\t{}\t{}\t{}\t{}\t{drops}\t{clear}\t{unmatched}",
+        let guard = &status["guard"];
+        let drops = [&status["drops"], &guard["drops"], &guard["unmatched"]].map(sum);
+        let memberships = status["groups"].as_array();
+        for group in memberships.map_or(&[Value::Null][..], Vec::as_slice) {
+            let named = groups.iter().find(|(id, _)| group["groupID"] == *id);
+            let mut row = vec![
                 text(&member["name"]),
                 text(&member["address"]),
                 named.map_or_else(|| text(&group["groupID"]), |(_, name)| (*name).to_owned()),
-                registered(member, &group),
+                registered(member, group),
                 text(&group["keyServer"]),
                 text(&group["senderID"]),
                 text(&status["packets"]["sent"]),
                 text(&status["packets"]["received"]),
-            ));
+            ];
+            row.extend(drops.map(|count| count.to_string()));
             if wide {
-                let keys: Vec<String> = group["trafficKeys"]
-                    .as_array()
-                    .map(|keys| {
-                        keys.iter()
-                            .map(|key| format!("{}({})", text(&key["spi"]), text(&key["phase"])))
-                            .collect()
-                    })
-                    .unwrap_or_default();
-                rows.push_str(&format!("\t{}", keys.join(",")));
+                let key = |it: &Value| format!("{}({})", text(&it["spi"]), text(&it["phase"]));
+                row.push(Vec::from_iter(items(&group["trafficKeys"]).map(key)).join(","));
             }
-            rows.push('\n');
+            rows.push(row);
         }
     }
-    aligned(&rows)
+    aligned(rows)
 }
 
 /// Shows what a capture found.
@@ -212,11 +169,8 @@ pub(crate) fn capture(report: &AuditReport) -> Result<(), LabError> {
         ("initialisation vectors used twice", report.iv_reused),
         ("not captured", report.capture_dropped),
     ];
-    let mut rows = String::new();
-    for (name, count) in lines {
-        rows.push_str(&format!("{name}\t{count}\n"));
-    }
-    say_text!("{}", aligned(&rows));
+    let rows = lines.map(|(name, count)| vec![name.to_owned(), count.to_string()]);
+    say_text!("{}", aligned(rows));
     for flow in &report.clear_flows {
         say!(
             "  unencrypted: protocol {} {} -> {} {:?}",
