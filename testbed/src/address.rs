@@ -3,7 +3,7 @@
 //! Key server i: `172.20.i.2/24` and `fd00:20:i::2/64`. Member n: `10.1.n.2/24` and
 //! `fd00:1:n::2/64`, from the 251st on in `10.2.0.0/16` and so on. The core is `.1` in each.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Members whose networks fit below one second octet.
 const MEMBERS_PER_BLOCK: u16 = 250;
@@ -39,6 +39,11 @@ impl NodeAddresses {
         let block = low_octet(1 + position / MEMBERS_PER_BLOCK);
         let network = low_octet(1 + position % MEMBERS_PER_BLOCK);
         Self::on_network([10, block, network], [0xfd00, 0x1, number])
+    }
+
+    /// The node's own addresses.
+    pub fn both(&self) -> [IpAddr; 2] {
+        [self.ipv4.into(), self.ipv6.into()]
     }
 
     fn on_network(v4: [u8; 3], v6: [u16; 3]) -> Self {

@@ -1,7 +1,6 @@
 //! What can go wrong in a lab, by cause, and the exit code of each.
 
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::Duration;
 
 use super::name::InvalidLabName;
@@ -33,7 +32,6 @@ pub enum LabError {
     #[error("lab `{lab}` has no node `{node}`; it has {known}")]
     UnknownNode {
         lab: String,
-        /// What was asked for.
         node: String,
         /// The nodes there are.
         known: String,
@@ -60,9 +58,7 @@ pub enum LabError {
     #[error("{node} ended while {waiting_for}; the end of {log}:\n{tail}", log = log.display())]
     ProcessEnded {
         node: String,
-        /// What the lab waited for.
         waiting_for: String,
-        /// The node's log file.
         log: PathBuf,
         /// The last lines of the log.
         tail: String,
@@ -73,7 +69,6 @@ pub enum LabError {
     /// Something did not happen in time.
     #[error("waited {} s for {waiting_for}: {last}", after.as_secs())]
     Deadline {
-        /// What the lab waited for.
         waiting_for: String,
         after: Duration,
         /// The last thing seen.
@@ -87,21 +82,14 @@ pub enum LabError {
     Control { node: String, message: String },
     /// Certificates or keys could not be made.
     #[error("cannot make {what}: {message}")]
-    Provision {
-        /// What was being made.
-        what: String,
-        message: String,
-    },
+    Provision { what: String, message: String },
     /// Standard output could not be written to.
     #[error("cannot write to standard output: {0}")]
     Output(#[source] std::io::Error),
-    /// Everything ran, and a check found what must not be.
-    #[error("{0}")]
-    ChecksFailed(String),
 }
 
 impl LabError {
-    /// The process exit code: 1 error, 2 usage or environment, 3 checks failed.
+    /// The process exit code: 1 error, 2 usage or environment.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Environment(_)
@@ -111,18 +99,7 @@ impl LabError {
             | Self::AlreadyUp { .. }
             | Self::NotUp { .. }
             | Self::UnknownNode { .. } => 2,
-            #[cfg(target_os = "linux")]
-            Self::Process(_) => 1,
-            Self::File { .. }
-            | Self::System { .. }
-            | Self::ProcessEnded { .. }
-            | Self::Interrupted
-            | Self::Deadline { .. }
-            | Self::Admin { .. }
-            | Self::Control { .. }
-            | Self::Provision { .. }
-            | Self::Output(_) => 1,
-            Self::ChecksFailed(_) => 3,
+            _ => 1,
         }
     }
 
@@ -146,11 +123,5 @@ impl LabError {
             action,
             source: source.into(),
         }
-    }
-}
-
-impl From<&LabError> for ExitCode {
-    fn from(error: &LabError) -> Self {
-        Self::from(error.exit_code())
     }
 }

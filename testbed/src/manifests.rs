@@ -45,12 +45,11 @@ pub(super) fn read(files: &[PathBuf]) -> Result<Found, LabError> {
         }
         match crds::load(&name, &own) {
             Ok(manifests) => {
-                found.manifests.groups.extend(manifests.groups);
-                found
-                    .manifests
-                    .security_associations
+                let all = &mut found.manifests;
+                all.groups.extend(manifests.groups);
+                all.security_associations
                     .extend(manifests.security_associations);
-                found.manifests.members.extend(manifests.members);
+                all.members.extend(manifests.members);
             }
             Err(errors) => mistakes.push(errors.to_string()),
         }
@@ -122,18 +121,9 @@ pub fn read_octets(from: impl Read) -> std::io::Result<Vec<u8>> {
 /// left is told with the right line.
 fn without_others(text: &str) -> (String, Vec<String>) {
     let lines: Vec<&str> = text.lines().collect();
-    let starts = lines
-        .iter()
-        .enumerate()
-        .filter(|(_, line)| begins_document(line))
-        .map(|(index, _)| index);
-    let mut starts: Vec<usize> = std::iter::once(0).chain(starts).collect();
-    starts.dedup();
     let mut kept = Vec::new();
     let mut others = Vec::new();
-    for (index, start) in starts.iter().enumerate() {
-        let end = starts.get(index + 1).copied().unwrap_or(lines.len());
-        let document = lines.get(*start..end).unwrap_or_default();
+    for document in lines.chunk_by(|_, next| !begins_document(next)) {
         match foreign(&document.join("\n")) {
             Some(object) => {
                 others.push(object);
@@ -165,26 +155,18 @@ fn foreign(document: &str) -> Option<String> {
 
 /// Objects that two files have. Within one file that is found when it is read.
 fn repeated(manifests: &Manifests) -> Vec<String> {
-    let groups = manifests
-        .groups
-        .iter()
-        .map(|it| ("GetVpnGroup", &it.metadata));
+    let groups = manifests.groups.iter();
+    let groups = groups.map(|it| ("GetVpnGroup", &it.metadata));
     let associations = manifests.security_associations.iter();
     let associations = associations.map(|it| ("SecurityAssociation", &it.metadata));
-    let members = manifests
-        .members
-        .iter()
-        .map(|it| ("GroupMember", &it.metadata));
+    let members = manifests.members.iter();
+    let members = members.map(|it| ("GroupMember", &it.metadata));
     let mut seen = HashSet::new();
     let mut found = Vec::new();
     for (kind, metadata) in groups.chain(associations).chain(members) {
         let name = metadata.name.as_deref().unwrap_or_default();
-        let object = (
-            kind,
-            metadata.namespace.as_deref().unwrap_or("default"),
-            name,
-        );
-        if !seen.insert(object) {
+        let namespace = metadata.namespace.as_deref().unwrap_or("default");
+        if !seen.insert((kind, namespace, name)) {
             found.push(format!("{kind} `{name}` is in two files"));
         }
     }

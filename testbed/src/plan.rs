@@ -120,14 +120,9 @@ fn member_name(member: &GroupMember) -> &str {
 
 fn sites_plan(members: &[MemberPlan], clusters: &[ClusterPlan]) -> Result<Vec<Site>, LabError> {
     let key_servers = clusters.iter().flat_map(|cluster| &cluster.key_servers);
-    let nodes: Vec<_> = key_servers
-        .map(|node| (node.name.as_str(), node.addresses))
-        .chain(
-            members
-                .iter()
-                .map(|node| (node.name.as_str(), node.addresses)),
-        )
-        .collect();
+    let key_servers = key_servers.map(|it| (it.name.as_str(), it.addresses));
+    let others = members.iter().map(|it| (it.name.as_str(), it.addresses));
+    let nodes: Vec<_> = key_servers.chain(others).collect();
     let mut fronts = Vec::new();
     for member in members {
         for (_, resource) in &member.memberships {
@@ -197,14 +192,11 @@ fn group_plan(
         Some(other) => other.group_ref.name.clone(),
         None => name.to_owned(),
     };
-    let cluster = clusters
-        .iter()
-        .position(|cluster| cluster.group == owner)
-        .ok_or_else(|| {
-            LabError::Usage(format!(
-                "group `{name}` uses the key servers of `{owner}`, which has none in this file"
-            ))
-        })?;
+    let Some(cluster) = clusters.iter().position(|it| it.group == owner) else {
+        return Err(LabError::Usage(format!(
+            "group `{name}` uses the key servers of `{owner}`, which has none in this file"
+        )));
+    };
     if let Some(text) = annotation(group.metadata.annotations.as_ref(), TIME_SCALE_ANNOTATION) {
         let factor = time_scale(name, text)?;
         scale(&mut policy, factor);
@@ -265,16 +257,13 @@ fn members_plan(
     let mut memberships: BTreeMap<u16, Vec<(usize, GroupMember)>> = BTreeMap::new();
     let mut last = 0_u16;
     for resource in resources {
-        let group = groups
-            .iter()
-            .position(|group| group_name(&group.resource) == resource.spec.group_ref.name)
-            .ok_or_else(|| {
-                LabError::Usage(format!(
-                    "GroupMember `{}` names the group `{}`, which is not in this file",
-                    member_name(resource),
-                    resource.spec.group_ref.name
-                ))
-            })?;
+        let (name, wanted) = (member_name(resource), &resource.spec.group_ref.name);
+        let is_wanted = |group: &GroupPlan| group_name(&group.resource) == wanted;
+        let Some(group) = groups.iter().position(is_wanted) else {
+            return Err(LabError::Usage(format!(
+                "GroupMember `{name}` names the group `{wanted}`, which is not in this file"
+            )));
+        };
         let numbers = member_numbers(resource, count, last)?;
         last = numbers.iter().copied().max().unwrap_or(0).max(last);
         if last > MAXIMUM_MEMBERS {

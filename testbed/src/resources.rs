@@ -28,11 +28,8 @@ impl Resources {
     /// Errors: All mistakes, with line, document and field; or that a file cannot be read, or that there is no group. A
     /// lab runs all of it or nothing.
     pub fn load(files: &[PathBuf]) -> Result<Self, LabError> {
-        let names: Vec<String> = files
-            .iter()
-            .map(|file| file.display().to_string())
-            .collect();
-        let names = names.join(", ");
+        let names = files.iter().map(|file| file.display().to_string());
+        let names = Vec::from_iter(names).join(", ");
         let found = manifests::read(files)?;
         let mut resources = Self {
             groups: found.manifests.groups,

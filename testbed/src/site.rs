@@ -76,12 +76,9 @@ pub(super) fn sites(
         for item in front.annotation.split(',').map(str::trim) {
             let (name, network) = match item.split_once('=') {
                 Some((name, network)) => {
-                    let network: IpNet = network.trim().parse().map_err(|_| {
-                        wrong(
-                            item,
-                            "has no network; write for example `paris=10.101.0.0/24`",
-                        )
-                    })?;
+                    let problem = "has no network; write for example `paris=10.101.0.0/24`";
+                    let network: IpNet =
+                        network.trim().parse().map_err(|_| wrong(item, problem))?;
                     (name.trim(), Some(network.trunc()))
                 }
                 None => (item, None),
@@ -89,26 +86,19 @@ pub(super) fn sites(
             let index = match sites.iter().position(|site| site.name == name) {
                 Some(index) => index,
                 None => {
-                    let site = match (network, nodes.iter().find(|(node, _)| *node == name)) {
-                        (None, Some((_, addresses))) => Site::of_node(name, *addresses),
-                        (Some(_), None) if may_be_host(name) => Site::new(name, sites.len()),
-                        (Some(_), Some(_)) => {
-                            return Err(wrong(item, "names a node, which has a network already"));
-                        }
-                        (Some(_), None) => {
-                            return Err(wrong(
-                                item,
-                                "must begin with a name of 1 to 15 lower-case letters, digits and `-`",
-                            ));
-                        }
-                        (None, None) => {
-                            return Err(wrong(
-                                item,
-                                "is no node of this lab; write a network with a name, such as `paris=10.101.0.0/24`, or a node such as `ks-0`",
-                            ));
-                        }
+                    let node = nodes.iter().find(|(node, _)| *node == name);
+                    let site = match (network, node) {
+                        (None, Some((_, addresses))) => Ok(Site::of_node(name, *addresses)),
+                        (Some(_), None) if may_be_host(name) => Ok(Site::new(name, sites.len())),
+                        (Some(_), Some(_)) => Err("names a node, which has a network already"),
+                        (Some(_), None) => Err(
+                            "must begin with a name of 1 to 15 lower-case letters, digits and `-`",
+                        ),
+                        (None, None) => Err(
+                            "is no node of this lab; write a network with a name, such as `paris=10.101.0.0/24`, or a node such as `ks-0`",
+                        ),
                     };
-                    sites.push(site);
+                    sites.push(site.map_err(|problem| wrong(item, problem))?);
                     sites.len() - 1
                 }
             };
@@ -117,11 +107,7 @@ pub(super) fn sites(
                 site.set_network(network)
                     .map_err(|problem| wrong(item, problem))?;
             }
-            if !site
-                .gateways
-                .iter()
-                .any(|gateway| gateway.member == front.member)
-            {
+            if site.gateways.iter().all(|it| it.member != front.member) {
                 site.gateways.push(Gateway {
                     member: front.member.to_owned(),
                     outer: front.addresses,

@@ -30,7 +30,7 @@ pub fn run(command: &mut Command) -> Result<String, Error> {
 /// Runs a program that reads `input`; answers what it wrote to its standard output.
 pub fn run_with_input(command: &mut Command, input: &str) -> Result<String, Error> {
     let input = input.to_owned();
-    finish(command, input, |child| Ok(child.wait()?))
+    finish(command, input, |child| child.wait().map(Ok))
 }
 
 /// Runs a program for as long as `stop` has no reason against it. Then it ends with all that it started. It has a process
@@ -43,33 +43,23 @@ pub fn run_while(
     finish(command, String::new(), |child| {
         loop {
             if let Some(status) = child.try_wait()? {
-                return Ok(status);
+                return Ok(Ok(status));
             }
             if let Some(reason) = stop() {
                 kill_tree(child.id());
                 child.wait()?;
-                return Err(Interruption::Reason(reason));
+                return Ok(Err(reason));
             }
             std::thread::sleep(PAUSE);
         }
     })
 }
 
-enum Interruption {
-    Reason(String),
-    System(std::io::Error),
-}
-
-impl From<std::io::Error> for Interruption {
-    fn from(error: std::io::Error) -> Self {
-        Self::System(error)
-    }
-}
-
+/// `wait` answers how the program ended, or why it was stopped.
 fn finish(
     command: &mut Command,
     input: String,
-    wait: impl FnOnce(&mut Child) -> Result<ExitStatus, Interruption>,
+    wait: impl FnOnce(&mut Child) -> std::io::Result<Result<ExitStatus, String>>,
 ) -> Result<String, Error> {
     let name = shown(command);
     let cannot_start = |source| Error::Start {
@@ -92,15 +82,10 @@ fn finish(
         child.stdout.take().map(read_all),
         child.stderr.take().map(read_all),
     ];
-    let status = wait(&mut child).map_err(|interruption| match interruption {
-        Interruption::Reason(reason) => Error::Stopped {
-            command: name.clone(),
-            reason,
-        },
-        Interruption::System(source) => Error::Start {
-            command: name.clone(),
-            source,
-        },
+    let ended = wait(&mut child).map_err(cannot_start)?;
+    let status = ended.map_err(|reason| Error::Stopped {
+        command: name.clone(),
+        reason,
     })?;
     let [output, errors] = [output, errors].map(|reader| {
         let text = reader.and_then(|reader| reader.join().ok());

@@ -63,38 +63,27 @@ impl Admin {
 
     /// Runs one request against these key servers, which the client tries in this order.
     /// Errors: [`LabError::Admin`] with the whole chain of causes.
-    pub fn call<T, W>(
+    pub fn call<T: Send>(
         &self,
         key_servers: &[&Node],
         limit: Duration,
-        request: W,
-    ) -> Result<T, LabError>
-    where
-        T: Send,
-        W: AsyncFnOnce(&Client) -> Result<T, ClientError> + Send,
-    {
-        let named = || {
-            let names: Vec<&str> = key_servers.iter().map(|node| node.name.as_str()).collect();
-            names.join(", ")
-        };
+        request: impl AsyncFnOnce(&Client) -> Result<T, ClientError> + Send,
+    ) -> Result<T, LabError> {
+        let names = key_servers.iter().map(|node| node.name.as_str());
         self.attempt(key_servers, limit, request)?
             .map_err(|error| LabError::Admin {
-                node: named(),
+                node: Vec::from_iter(names).join(", "),
                 message: chain(&error),
             })
     }
 
     /// As [`Admin::call`], and leaves the client's own error to the caller.
-    pub fn attempt<T, W>(
+    pub fn attempt<T: Send>(
         &self,
         key_servers: &[&Node],
         limit: Duration,
-        request: W,
-    ) -> Result<Result<T, ClientError>, LabError>
-    where
-        T: Send,
-        W: AsyncFnOnce(&Client) -> Result<T, ClientError> + Send,
-    {
+        request: impl AsyncFnOnce(&Client) -> Result<T, ClientError> + Send,
+    ) -> Result<Result<T, ClientError>, LabError> {
         let addresses: Vec<String> = key_servers
             .iter()
             .filter_map(|node| node.admin)
@@ -173,12 +162,6 @@ fn did_nothing(error: &ClientError) -> bool {
 
 /// An error with all its causes, as one sentence.
 pub(crate) fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
+    let causes = std::iter::successors(Some(error), |error| error.source());
+    Vec::from_iter(causes.map(ToString::to_string)).join(": ")
 }

@@ -80,13 +80,8 @@ pub fn apply(
         progress.begin(&planned.name);
         lab.nodes.push(provisioner.member_node(planned, &programs)?);
         lab.save()?;
-        network::attach(
-            &name,
-            &Attachment {
-                node: &planned.name,
-                addresses: planned.addresses,
-            },
-        )?;
+        let (node, addresses) = (planned.name.as_str(), planned.addresses);
+        network::attach(&name, &Attachment { node, addresses })?;
         start_multicast_router(lab, &programs.plugin)?;
         node_control::start(lab.node_mut(&planned.name)?)?;
         lab.save()?;
@@ -142,54 +137,32 @@ fn same_shape(lab: &Lab, plan: &Plan) -> Result<(), LabError> {
             lab.name
         )))
     };
-    let nodes = plan
+    let key_servers = plan
         .key_servers()
-        .map(|node| (&node.name, node.addresses, node.priority))
-        .chain(
-            plan.members
-                .iter()
-                .map(|node| (&node.name, node.addresses, 0)),
-        );
-    let planned: Vec<_> = nodes
-        .map(|(name, addresses, priority)| (name, addresses, priority, plan.in_front_of(name)))
-        .collect();
-    for (name, _, priority, behind) in &planned {
-        let known = lab.nodes.iter().any(|node| node.name == **name);
+        .map(|it| (&it.name, it.addresses, it.priority));
+    let members = plan.members.iter().map(|it| (&it.name, it.addresses, 0));
+    let planned: Vec<_> = key_servers.chain(members).collect();
+    for (name, _, priority) in &planned {
         // Key servers have a priority. A member may be added to the core.
-        if !known && (*priority > 0 || !behind.is_empty()) {
+        if lab.node(name).is_err() && (*priority > 0 || !plan.in_front_of(name).is_empty()) {
             return other(format!("{name} is new"));
         }
     }
     for node in &lab.nodes {
-        let same = |(name, addresses, priority, behind): &&(&String, _, u8, Vec<String>)| {
-            **name == node.name
-                && *addresses == node.addresses
-                && *priority == node.priority.unwrap_or(0)
-                && *behind == node.behind
-        };
-        if !planned.iter().any(|planned| same(&planned)) {
-            return other(format!(
-                "{} is gone, or has another place or priority",
-                node.name
-            ));
+        let name = &node.name;
+        let present = (name, node.addresses, node.priority.unwrap_or(0));
+        if !planned.contains(&present) || plan.in_front_of(name) != node.behind {
+            return other(format!("{name} is gone, or has another place or priority"));
         }
     }
     let hosts = plan.sites.iter().filter(|site| site.has_host);
-    let hosts: Vec<_> = hosts
-        .map(|site| (&site.name, site.addresses, plan.in_front_of(&site.name)))
-        .collect();
-    let present: Vec<_> = lab
-        .hosts
-        .iter()
-        .map(|host| (&host.name, host.addresses, host.behind.clone()))
-        .collect();
-    if hosts != present {
+    let hosts = hosts.map(|it| (&it.name, it.addresses, plan.in_front_of(&it.name)));
+    let present = lab.hosts.iter();
+    if hosts.ne(present.map(|it| (&it.name, it.addresses, it.behind.clone()))) {
         return other("what lies behind members changed".to_owned());
     }
-    let groups = |names: Vec<&String>| names.into_iter().cloned().collect::<Vec<_>>();
-    if groups(plan.groups.iter().map(|group| &group.policy.name).collect())
-        != groups(lab.groups.iter().map(|group| &group.policy.name).collect())
-    {
+    let groups = plan.groups.iter().map(|group| &group.policy.name);
+    if groups.ne(lab.groups.iter().map(|group| &group.policy.name)) {
         return other("there are other groups".to_owned());
     }
     Ok(())

@@ -81,25 +81,21 @@ where
             enter(namespace)?;
             work()
         });
-        match thread.join() {
-            Ok(result) => result,
-            Err(panic) => std::panic::resume_unwind(panic),
-        }
+        let ended = thread.join();
+        ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
 
 /// The kernel's indices of these interfaces of a namespace, in the same order.
 pub fn interface_indices(namespace: &str, names: &[String]) -> Result<Vec<usize>, LabError> {
     inside(namespace, || {
-        let index = |name: &String| {
-            nix::net::if_::if_nametoindex(name.as_str())
-                .map_err(LabError::system(format!("find the interface {name}")))
+        let index = |name: &String| match nix::net::if_::if_nametoindex(name.as_str()) {
+            Ok(index) => Ok(index as usize),
+            Err(error) => Err(LabError::system(format!("find the interface {name}"))(
+                error,
+            )),
         };
-        let indices: Vec<u32> = names.iter().map(index).collect::<Result<_, _>>()?;
-        Ok(indices
-            .into_iter()
-            .filter_map(|index| usize::try_from(index).ok())
-            .collect())
+        names.iter().map(index).collect()
     })
 }
 

@@ -1,6 +1,7 @@
 //! The lab's network: one routed network per node, joined by a core that forwards.
 
 use std::fs;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::address::NodeAddresses;
 use super::command::{ip_batch, nft};
@@ -80,18 +81,26 @@ fn core_lines(lab: &LabName, attachment: &Attachment<'_>) -> [String; 4] {
     ]
 }
 
-fn node_lines(attachment: &Attachment<'_>) -> [String; 6] {
+fn node_lines(attachment: &Attachment<'_>) -> Vec<String> {
     let addresses = &attachment.addresses;
+    let mut lines = vec!["link set lo up".to_owned()];
+    let own = (addresses.ipv4, addresses.ipv6);
+    lines.extend(link_lines(NODE_INTERFACE, own, (24, 64)));
+    lines.push(format!("route add default via {}", addresses.gateway_ipv4));
+    lines.push(format!("route add default via {}", addresses.gateway_ipv6));
+    lines
+}
+
+/// Gives an interface its addresses, with prefixes of these lengths, and brings it up.
+pub(super) fn link_lines(
+    name: &str,
+    (ipv4, ipv6): (Ipv4Addr, Ipv6Addr),
+    lengths: (u8, u8),
+) -> [String; 3] {
     [
-        "link set lo up".to_owned(),
-        format!("address add {}/24 dev {NODE_INTERFACE}", addresses.ipv4),
-        format!(
-            "address add {}/64 dev {NODE_INTERFACE} nodad",
-            addresses.ipv6
-        ),
-        format!("link set {NODE_INTERFACE} up"),
-        format!("route add default via {}", addresses.gateway_ipv4),
-        format!("route add default via {}", addresses.gateway_ipv6),
+        format!("address add {ipv4}/{} dev {name}", lengths.0),
+        format!("address add {ipv6}/{} dev {name} nodad", lengths.1),
+        format!("link set {name} up"),
     ]
 }
 

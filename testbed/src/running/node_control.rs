@@ -68,10 +68,8 @@ pub fn heal_all(lab: &mut Lab) -> Result<(), LabError> {
         }
     }
     lab.save()?;
-    let names: Vec<String> = lab.nodes.iter().map(|node| node.name.clone()).collect();
-    names
-        .iter()
-        .try_for_each(|name| wait_serving(lab, name, READY_LIMIT))
+    let mut nodes = lab.nodes.iter();
+    nodes.try_for_each(|node| wait_serving(lab, &node.name, READY_LIMIT))
 }
 
 /// Waits until a node serves: a key server knows the primary, a member has keys.

@@ -4,7 +4,7 @@ use super::command::ip_batch;
 use super::error::LabError;
 use super::name::LabName;
 use super::namespace;
-use super::network::{NODE_INTERFACE, NODE_SETTINGS, settings};
+use super::network::{NODE_INTERFACE, NODE_SETTINGS, link_lines, settings};
 use super::site::{self, Gateway, Site};
 
 /// Settings of a member with something behind it: it forwards, and packets may come and go by different members.
@@ -40,10 +40,8 @@ pub(super) fn build(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
     for (site, namespace) in sites.iter().zip(&namespaces) {
         ip_batch(Some(namespace), &site_lines(lab, site))?;
         for gateway in &site.gateways {
-            ip_batch(
-                Some(&lab.namespace(&gateway.member)),
-                &gateway_lines(site, gateway),
-            )?;
+            let lines = link_lines(&site.name, gateway.inner, prefix_lengths(site));
+            ip_batch(Some(&lab.namespace(&gateway.member)), &lines)?;
         }
     }
     for (site, namespace) in sites.iter().zip(&namespaces) {
@@ -73,18 +71,12 @@ pub(super) fn build(lab: &LabName, sites: &[Site]) -> Result<(), LabError> {
 
 /// The site's end: one cable, or a bridge with one to each member, which all are neighbours then.
 fn site_lines(lab: &LabName, site: &Site) -> Vec<String> {
-    let Site {
-        name,
-        addresses,
-        networks,
-        gateways,
-        ..
-    } = site;
+    let name = &site.name;
     let cable = |own: &str, gateway: &Gateway| {
         let namespace = lab.namespace(&gateway.member);
         format!("link add {own} type veth peer name {name} netns {namespace}")
     };
-    let mut lines = match gateways.as_slice() {
+    let mut lines = match site.gateways.as_slice() {
         [only] => vec![cable(NODE_INTERFACE, only)],
         several => {
             let mut lines = vec![format!("link add {NODE_INTERFACE} type bridge")];
@@ -98,31 +90,11 @@ fn site_lines(lab: &LabName, site: &Site) -> Vec<String> {
             lines
         }
     };
-    lines.extend([
-        format!(
-            "address add {}/{} dev {NODE_INTERFACE}",
-            addresses.ipv4,
-            networks.0.prefix_len()
-        ),
-        format!(
-            "address add {}/{} dev {NODE_INTERFACE} nodad",
-            addresses.ipv6,
-            networks.1.prefix_len()
-        ),
-        format!("link set {NODE_INTERFACE} up"),
-    ]);
+    let own = (site.addresses.ipv4, site.addresses.ipv6);
+    lines.extend(link_lines(NODE_INTERFACE, own, prefix_lengths(site)));
     lines
 }
 
-fn gateway_lines(site: &Site, gateway: &Gateway) -> [String; 3] {
-    let Site { name, networks, .. } = site;
-    let (ipv4, ipv6) = gateway.inner;
-    [
-        format!("address add {ipv4}/{} dev {name}", networks.0.prefix_len()),
-        format!(
-            "address add {ipv6}/{} dev {name} nodad",
-            networks.1.prefix_len()
-        ),
-        format!("link set {name} up"),
-    ]
+fn prefix_lengths(site: &Site) -> (u8, u8) {
+    (site.networks.0.prefix_len(), site.networks.1.prefix_len())
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::Write;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -14,6 +14,7 @@ use serde_json::Value;
 use super::address::NodeAddresses;
 use super::error::LabError;
 use super::name::{LabName, STATE_ROOT};
+use super::plan::Plan;
 
 /// Version of the record's layout.
 const FORMAT: u32 = 1;
@@ -61,6 +62,33 @@ pub struct Node {
 }
 
 impl Node {
+    /// A node of a lab that has no program and no files yet.
+    pub(super) fn new(
+        lab: &LabName,
+        plan: &Plan,
+        name: &str,
+        role: NodeRole,
+        addresses: NodeAddresses,
+    ) -> Self {
+        Self {
+            name: name.to_owned(),
+            role,
+            namespace: lab.namespace(name),
+            addresses,
+            behind: plan.in_front_of(name),
+            identity: String::new(),
+            bypass: Vec::new(),
+            groups: Vec::new(),
+            program: PathBuf::new(),
+            configuration: PathBuf::new(),
+            log: PathBuf::new(),
+            admin: None,
+            priority: None,
+            control_socket: None,
+            process: None,
+        }
+    }
+
     /// Whether the node's process runs.
     pub fn is_running(&self) -> bool {
         self.process.is_some_and(|process| process.is_alive())
@@ -221,20 +249,13 @@ impl Lab {
     }
 
     fn node_index(&self, name: &str) -> Result<usize, LabError> {
-        self.nodes
-            .iter()
-            .position(|node| node.name == name)
-            .ok_or_else(|| LabError::UnknownNode {
-                lab: self.name.clone(),
-                node: name.to_owned(),
-                known: self
-                    .nodes
-                    .iter()
-                    .chain(&self.hosts)
-                    .map(|node| node.name.as_str())
-                    .collect::<Vec<_>>()
-                    .join(", "),
-            })
+        let index = self.nodes.iter().position(|node| node.name == name);
+        let known = self.nodes.iter().chain(&self.hosts);
+        index.ok_or_else(|| LabError::UnknownNode {
+            lab: self.name.clone(),
+            node: name.to_owned(),
+            known: Vec::from_iter(known.map(|node| node.name.as_str())).join(", "),
+        })
     }
 
     /// The node or host of this name.
@@ -260,17 +281,6 @@ impl Lab {
         self.nodes
             .iter()
             .filter(|node| node.role == NodeRole::Member)
-    }
-
-    /// The name of the node with this address.
-    pub fn name_of(&self, address: IpAddr) -> Option<&str> {
-        self.nodes
-            .iter()
-            .find(|node| match address {
-                IpAddr::V4(ipv4) => node.addresses.ipv4 == ipv4,
-                IpAddr::V6(ipv6) => node.addresses.ipv6 == ipv6,
-            })
-            .map(|node| node.name.as_str())
     }
 }
 

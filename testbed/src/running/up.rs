@@ -112,7 +112,10 @@ fn build(
     };
     let mut lab = Lab::new(name, source, groups, nodes);
     lab.members_wanted = options.members;
-    lab.hosts = hosts(name, plan);
+    for site in plan.sites.iter().filter(|site| site.has_host) {
+        let host = Node::new(name, plan, &site.name, NodeRole::Host, site.addresses);
+        lab.hosts.push(host);
+    }
     lab.save()?;
     progress.done("");
 
@@ -144,29 +147,6 @@ fn build(
     start_all(&mut lab, NodeRole::Member)?;
     wait_members(&lab, progress)?;
     Ok(lab)
-}
-
-/// The hosts behind members.
-fn hosts(lab: &LabName, plan: &Plan) -> Vec<Node> {
-    let sites = plan.sites.iter().filter(|site| site.has_host);
-    let hosts = sites.map(|site| Node {
-        name: site.name.clone(),
-        role: NodeRole::Host,
-        namespace: lab.namespace(&site.name),
-        addresses: site.addresses,
-        behind: plan.in_front_of(&site.name),
-        identity: String::new(),
-        bypass: Vec::new(),
-        groups: Vec::new(),
-        program: PathBuf::new(),
-        configuration: PathBuf::new(),
-        log: PathBuf::new(),
-        admin: None,
-        priority: None,
-        control_socket: None,
-        process: None,
-    });
-    hosts.collect()
 }
 
 /// Multicast needs an interface of the kernel's table for each node; larger labs go without.
@@ -217,30 +197,39 @@ fn start_all(lab: &mut Lab, role: NodeRole) -> Result<(), LabError> {
     lab.save()
 }
 
-fn wait_key_servers(lab: &Lab, admin: &Admin, progress: &mut Progress) -> Result<(), LabError> {
-    progress.begin("key servers");
-    let all: Vec<&Node> = lab.key_servers().collect();
-    let mut waiting = all.clone();
-    let count = |waiting: usize| format!("{}/{}", all.len() - waiting, all.len());
-    wait::until("the key servers to answer", KEY_SERVER_LIMIT, || {
-        wait::all_running(all.iter().copied(), "the key servers were starting")?;
-        let mut last = String::new();
-        waiting.retain(|node| match admin.status(node) {
-            Ok(_) => false,
-            Err(error) => {
-                last = error.to_string();
-                true
-            }
-        });
+/// Asks each node until `ready` has no reason against it, and shows how many are `counted` so far. `doing` is for the message
+/// when one ends, `waiting_for` for that at the deadline.
+fn wait_each(
+    all: &[&Node],
+    [waiting_for, doing, counted]: [&str; 3],
+    limit: Duration,
+    progress: &mut Progress,
+    ready: impl Fn(&Node) -> Result<(), String>,
+) -> Result<(), LabError> {
+    let mut waiting = all.to_vec();
+    let count = |waiting: usize| format!("{}/{}{counted}", all.len() - waiting, all.len());
+    wait::until(waiting_for, limit, || {
+        wait::all_running(all.iter().copied(), doing)?;
+        let mut last = None;
+        waiting.retain(|node| ready(node).map_err(|why| last = Some(why)).is_err());
         progress.update(&count(waiting.len()));
-        Ok(if waiting.is_empty() {
-            Look::Done(())
-        } else {
-            Look::NotYet(last)
-        })
+        Ok(last.map_or(Look::Done(()), Look::NotYet))
     })?;
     progress.done(&count(0));
     Ok(())
+}
+
+fn wait_key_servers(lab: &Lab, admin: &Admin, progress: &mut Progress) -> Result<(), LabError> {
+    progress.begin("key servers");
+    let all: Vec<&Node> = lab.key_servers().collect();
+    let words = [
+        "the key servers to answer",
+        "the key servers were starting",
+        "",
+    ];
+    wait_each(&all, words, KEY_SERVER_LIMIT, progress, |node| {
+        admin.status(node).map(drop).map_err(|it| it.to_string())
+    })
 }
 
 fn wait_primary(
@@ -347,25 +336,12 @@ fn servers_of<'a>(lab: &'a Lab, group: &Group) -> Vec<&'a Node> {
 fn wait_members(lab: &Lab, progress: &mut Progress) -> Result<(), LabError> {
     progress.begin("members");
     let all: Vec<&Node> = lab.members().collect();
-    let mut waiting = all.clone();
-    let count = |waiting: usize| format!("{}/{} registered", all.len() - waiting, all.len());
-    wait::until("the members to register", MEMBER_LIMIT, || {
-        wait::all_running(all.iter().copied(), "the members were registering")?;
-        let mut last = String::new();
-        waiting.retain(|node| match control::ready(node) {
-            Ok(()) => false,
-            Err(why) => {
-                last = format!("{}: {why}", node.name);
-                true
-            }
-        });
-        progress.update(&count(waiting.len()));
-        Ok(if waiting.is_empty() {
-            Look::Done(())
-        } else {
-            Look::NotYet(last)
-        })
-    })?;
-    progress.done(&count(0));
-    Ok(())
+    let words = [
+        "the members to register",
+        "the members were registering",
+        " registered",
+    ];
+    wait_each(&all, words, MEMBER_LIMIT, progress, |node| {
+        control::ready(node).map_err(|why| format!("{}: {why}", node.name))
+    })
 }

@@ -137,13 +137,6 @@ impl Audit {
         }
     }
 
-    /// The SPIs seen so far, sorted.
-    pub fn spis(&self) -> Vec<u32> {
-        let mut spis: Vec<u32> = self.seen.keys().copied().collect();
-        spis.sort_unstable();
-        spis
-    }
-
     /// The report, with the number of packets that the capture had no room for.
     pub fn report(&self, capture_dropped: u64) -> AuditReport {
         AuditReport {

@@ -65,9 +65,8 @@ impl Classifier {
                 .iter()
                 .map(|group| &group.policy)
                 .filter(|policy| member.groups.contains(&policy.name));
-            let addresses = sender.addresses;
             Sender {
-                addresses: [addresses.ipv4.into(), addresses.ipv6.into()],
+                addresses: sender.addresses.both(),
                 rules: member
                     .bypass
                     .iter()

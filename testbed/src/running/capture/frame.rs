@@ -8,17 +8,11 @@ pub(super) const ETHERNET_HEADER: usize = 14;
 
 /// IP protocol numbers used here.
 pub mod protocol {
-    /// ICMP.
     pub const ICMP: u8 = 1;
-    /// IGMP.
     pub const IGMP: u8 = 2;
-    /// TCP.
     pub const TCP: u8 = 6;
-    /// UDP.
     pub const UDP: u8 = 17;
-    /// ESP.
     pub const ESP: u8 = 50;
-    /// ICMPv6.
     pub const ICMPV6: u8 = 58;
 }
 

@@ -52,13 +52,10 @@ impl<J: Send + 'static> LiveCapture<J> {
         let thread = std::thread::Builder::new()
             .name("capture".to_owned())
             .spawn(move || {
-                let socket = match namespace::enter(&namespace).and_then(|()| open()) {
-                    Ok(socket) => {
-                        let _ = ready.send(());
-                        socket
-                    }
-                    Err(error) => return Err(error),
-                };
+                namespace::enter(&namespace)?;
+                let socket = packet_socket::open(RECEIVE_BUFFER_OCTETS)
+                    .map_err(LabError::system("capture packets"))?;
+                let _ = ready.send(());
                 capture(&socket, &stopped, judge, each)
             })
             .map_err(LabError::system("start the capture"))?;
@@ -77,11 +74,6 @@ impl<J: Send + 'static> LiveCapture<J> {
         drop(self.stop);
         join(self.thread)
     }
-
-    /// Whether the capture ended by itself (by an error of the judge).
-    pub fn is_finished(&self) -> bool {
-        self.thread.is_finished()
-    }
 }
 
 fn join<T>(thread: JoinHandle<Result<T, LabError>>) -> Result<T, LabError> {
@@ -89,10 +81,6 @@ fn join<T>(thread: JoinHandle<Result<T, LabError>>) -> Result<T, LabError> {
         Ok(result) => result,
         Err(panic) => std::panic::resume_unwind(panic),
     }
-}
-
-fn open() -> Result<Socket, LabError> {
-    packet_socket::open(RECEIVE_BUFFER_OCTETS).map_err(LabError::system("capture packets"))
 }
 
 fn capture<J>(

@@ -7,6 +7,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType,
 };
+use runtime::tls::TlsFiles;
 use zeroize::Zeroizing;
 
 use crate::error::LabError;
@@ -29,11 +30,9 @@ pub struct Subject {
     pub addresses: Vec<IpAddr>,
 }
 
-impl Subject {
-    /// The distinguished name as RFC 4514 writes it: last component first.
-    pub fn distinguished_name(&self) -> String {
-        format!("CN={},O={ORGANIZATION}", self.common_name)
-    }
+/// The distinguished name for a common name, as RFC 4514 writes it: last component first.
+pub(super) fn distinguished_name(common_name: &str) -> String {
+    format!("CN={common_name},O={ORGANIZATION}")
 }
 
 impl Authority {
@@ -82,14 +81,25 @@ impl Authority {
     }
 
     /// The same for a client of TLS that cannot be a server, and so no key server either.
-    pub fn issue_for_client(
+    pub(super) fn issue_for_client(
         &self,
         subject: &Subject,
-        chain: &Path,
-        key: &Path,
+        files: &TlsFiles,
     ) -> Result<(), LabError> {
         let purposes = [ExtendedKeyUsagePurpose::ClientAuth];
-        self.sign(subject, None, &purposes, chain, key)
+        self.sign(subject, None, &purposes, &files.certificate, &files.key)
+    }
+
+    /// Issues `NAME.pem` and `NAME.key` in a node's directory, and puts its own certificate beside them as `NAME-ca.pem`.
+    pub(super) fn equip(
+        &self,
+        subject: &Subject,
+        directory: &Path,
+        name: &str,
+    ) -> Result<(), LabError> {
+        let file = |ending: &str| directory.join(format!("{name}{ending}"));
+        self.issue(subject, &file(".pem"), &file(".key"))?;
+        write_private(&file("-ca.pem"), self.certificate.as_bytes())
     }
 
     /// The same for a certificate whose last day (year, month, day) is named: it may be over already.

@@ -3,7 +3,7 @@
 use crds::policy::{Action, Rule};
 use crds::v1alpha1::Flow;
 use ipnet::IpNet;
-use operator_core::flow::protocol_number;
+use operator_core::flow::{ports, protocol_number};
 
 /// The flow, there and back, as rules that leave it unencrypted.
 pub(super) fn rules(flow: &Flow) -> Vec<Rule> {
@@ -13,12 +13,6 @@ pub(super) fn rules(flow: &Flow) -> Vec<Rule> {
             Some(network) => network.0.parse().into_iter().collect(),
             None => any.to_vec(),
         }
-    };
-    let ports = |ranges: &[crds::v1alpha1::PortRange]| -> Vec<(u16, u16)> {
-        ranges
-            .iter()
-            .filter_map(|range| port_range(&range.0))
-            .collect()
     };
     let mut rules = Vec::new();
     for source in networks(&flow.source) {
@@ -32,8 +26,8 @@ pub(super) fn rules(flow: &Flow) -> Vec<Rule> {
                 protocol: protocol_number(flow.protocol, flow.protocol_number),
                 source,
                 destination,
-                source_ports: ports(&flow.source_ports),
-                destination_ports: ports(&flow.destination_ports),
+                source_ports: ports(&flow.source_ports).unwrap_or_default(),
+                destination_ports: ports(&flow.destination_ports).unwrap_or_default(),
             };
             let back = Rule {
                 source: there.destination,
@@ -46,9 +40,4 @@ pub(super) fn rules(flow: &Flow) -> Vec<Rule> {
         }
     }
     rules
-}
-
-fn port_range(text: &str) -> Option<(u16, u16)> {
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    Some((first.parse().ok()?, last.parse().ok()?))
 }

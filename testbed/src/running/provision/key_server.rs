@@ -4,14 +4,13 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use crds::identity::CertificateFiles;
 use crds::key_server_config::{
     AdminConfig, AdminTls, Authentication, CooperativeConfig, IkeConfig, KeyServerConfig,
     MemberConfig, MetricsConfig, PeerTls, TimingConfig, default_certificate_renew_before,
 };
 use serde_json::{Value, json};
 
-use super::certificates::Subject;
+use super::certificates::{Subject, distinguished_name};
 use super::member::REGISTRATION_PORT;
 use super::{Identity, MEMBER_DOMAIN, Provisioner, READER};
 use crate::error::LabError;
@@ -38,15 +37,16 @@ impl Provisioner<'_> {
 
         let sealing_key = hex::encode(runtime::entropy::bytes::<32>());
         write_private(&directory.join("sealing.key"), sealing_key.as_bytes())?;
-        self.tls_certificate(&node.name, node.addresses.ipv4.into(), &directory)?;
+        let ipv4 = IpAddr::V4(node.addresses.ipv4);
+        let subject = Subject {
+            common_name: node.name.clone(),
+            dns_names: vec![node.name.clone(), identity.host_name.clone()],
+            addresses: vec![ipv4],
+        };
+        self.tls.equip(&subject, &directory, "tls")?;
         let authentication =
             self.key_server_authentication(cluster, node, &identity, &directory)?;
 
-        let ipv4 = IpAddr::V4(node.addresses.ipv4);
-        let reader = Subject {
-            common_name: READER.to_owned(),
-            ..Subject::default()
-        };
         let configuration = KeyServerConfig {
             name: Some(node.name.clone()),
             data_directory: "data".into(),
@@ -72,7 +72,7 @@ impl Provisioner<'_> {
             admin: AdminConfig {
                 listen: SocketAddr::new(ipv4, ADMIN_PORT),
                 address: None,
-                readers: vec![reader.distinguished_name()],
+                readers: vec![distinguished_name(READER)],
                 tls: AdminTls {
                     certificate_file: "tls.pem".into(),
                     key_file: "tls.key".into(),
@@ -114,17 +114,8 @@ impl Provisioner<'_> {
             authentication.pre_shared_keys_file = Some("psk.yaml".into());
         }
         if self.cluster_uses_certificates(cluster) {
-            let subject = Subject {
-                common_name: node.name.clone(),
-                dns_names: vec![identity.host_name().to_owned()],
-                addresses: vec![node.addresses.ipv4.into(), node.addresses.ipv6.into()],
-            };
-            self.ike_certificate(&subject, directory)?;
-            authentication.certificate = Some(CertificateFiles {
-                chain_file: "ike.pem".into(),
-                key_file: "ike.key".into(),
-                trust_file: "ike-ca.pem".into(),
-            });
+            self.ike_certificate(&node.name, identity, node.addresses)?;
+            authentication.certificate = Some(super::certificate_files());
         }
         Ok(authentication)
     }

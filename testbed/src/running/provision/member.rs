@@ -4,11 +4,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use crds::member_config::{AuthenticationConfig, GroupConfig, MemberConfig};
-use crds::v1alpha1::{AuthenticationMode, Flow, GroupMember, GroupMemberSpec, KeyServerSelection};
+use crds::v1alpha1::{AuthenticationMode, GroupMember, KeyServerSelection};
 use operator_core::member_configuration::{self, Local};
 
 use super::Provisioner;
-use super::certificates::Subject;
 use crate::error::LabError;
 use crate::plan::MemberPlan;
 use crate::state::write_private;
@@ -22,14 +21,8 @@ impl Provisioner<'_> {
     /// Writes everything a member needs into its directory; returns its configuration file.
     pub(super) fn member(&self, node: &MemberPlan) -> Result<PathBuf, LabError> {
         let directory = self.node_directory(&node.name)?;
-        let identity = self.member_identity(node);
-        if self.member_uses_certificates(node) {
-            let subject = Subject {
-                common_name: node.name.clone(),
-                dns_names: vec![identity.host_name().to_owned()],
-                addresses: vec![node.addresses.ipv4.into(), node.addresses.ipv6.into()],
-            };
-            self.ike_certificate(&subject, &directory)?;
+        if super::uses(self.plan, node, AuthenticationMode::Certificate) {
+            self.ike_certificate(&node.name, &self.member_identity(node), node.addresses)?;
         }
         if let Some(key) = self.pre_shared_keys.get(&node.name) {
             write_private(&directory.join("psk.key"), key.as_bytes())?;
@@ -40,21 +33,12 @@ impl Provisioner<'_> {
     /// The configuration of a member, whose files lie in its directory.
     pub(crate) fn member_configuration(&self, node: &MemberPlan) -> Result<MemberConfig, LabError> {
         let directory = self.lab.directory().join(&node.name);
-        let specs: Vec<&GroupMemberSpec> = node
-            .memberships
-            .iter()
-            .map(|(_, resource)| &resource.spec)
-            .collect();
-        let transit: Vec<Flow> = node
-            .memberships
-            .iter()
-            .flat_map(|(group, resource)| self.transit(node, *group, resource))
-            .collect();
-        let groups = node
-            .memberships
-            .iter()
-            .map(|(group, resource)| self.member_group(node, *group, resource))
-            .collect::<Result<Vec<_>, LabError>>()?;
+        let (mut specs, mut transit, mut groups) = (Vec::new(), Vec::new(), Vec::new());
+        for (group, resource) in &node.memberships {
+            specs.push(&resource.spec);
+            transit.extend(self.transit(node, *group, resource));
+            groups.push(self.member_group(node, *group, resource)?);
+        }
         let identity = self.member_identity(node).configuration();
         Ok(MemberConfig {
             control_socket: Some(control_socket(&directory)),
@@ -71,29 +55,19 @@ impl Provisioner<'_> {
         let (member, spec) = (node.name.as_str(), &resource.spec);
         let plan = &self.plan.groups[group];
         let cluster = &self.plan.clusters[plan.cluster];
-        let default_order = plan
-            .resource
-            .spec
-            .key_servers
-            .as_ref()
-            .map(|key_servers| key_servers.registration.default_order.clone())
-            .unwrap_or_default();
-        let wanted = if spec.key_server_order.is_empty() {
-            default_order
-        } else {
-            spec.key_server_order.clone()
+        let own = plan.resource.spec.key_servers.as_ref();
+        let registration = own.map(|key_servers| &key_servers.registration);
+        let wanted = match registration {
+            Some(registration) if spec.key_server_order.is_empty() => &registration.default_order,
+            _ => &spec.key_server_order,
         };
-        let ordered: Vec<usize> = if wanted.is_empty() {
+        let mut ordered: Vec<usize> = if wanted.is_empty() {
             (0..cluster.key_servers.len()).collect()
         } else {
             let ordinals = wanted.iter().map(|ordinal| usize::try_from(ordinal.0));
             ordinals.filter_map(Result::ok).collect()
         };
-        let mut ordered = ordered;
-        let registration = plan.resource.spec.key_servers.as_ref();
-        let spread = registration.is_some_and(|key_servers| {
-            key_servers.registration.selection == KeyServerSelection::Spread
-        });
+        let spread = registration.is_some_and(|it| it.selection == KeyServerSelection::Spread);
         if spread && spec.key_server_order.is_empty() && !ordered.is_empty() {
             let first = operator_core::fingerprint::number(member) % ordered.len() as u64;
             ordered.rotate_left(usize::try_from(first).unwrap_or(0));
@@ -109,10 +83,10 @@ impl Provisioner<'_> {
                 AuthenticationConfig::certificate(super::certificate_files())
             }
         };
-        let sources = cluster.key_servers.iter().flat_map(|node| {
-            let addresses = node.addresses;
-            [IpAddr::V4(addresses.ipv4), IpAddr::V6(addresses.ipv6)]
-        });
+        let sources = cluster
+            .key_servers
+            .iter()
+            .flat_map(|it| it.addresses.both());
         let local = Local {
             key_servers: key_servers.collect(),
             key_server_identities: names
@@ -123,11 +97,7 @@ impl Provisioner<'_> {
             others: Some(self.others_of(member, group)),
             rekey_sources: Some(sources.collect()),
         };
-        Ok(member_configuration::group_config(
-            &plan.resource,
-            spec,
-            local,
-        )?)
+        member_configuration::group_config(&plan.resource, spec, local).map_err(LabError::from)
     }
 
     /// Addresses of the group's other members.
@@ -136,10 +106,7 @@ impl Provisioner<'_> {
         members
             .filter(|other| other.name != member)
             .filter(|other| other.memberships.iter().any(|(of, _)| *of == group))
-            .flat_map(|other| {
-                let addresses = other.addresses;
-                [IpAddr::V4(addresses.ipv4), IpAddr::V6(addresses.ipv6)]
-            })
+            .flat_map(|other| other.addresses.both())
             .collect()
     }
 }

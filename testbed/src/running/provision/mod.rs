@@ -9,7 +9,7 @@ mod member;
 mod transit;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,8 @@ use crds::policy::Rule;
 use crds::v1alpha1::{AuthenticationMode, Identity as IdentityMode};
 use serde::Serialize;
 
-use self::certificates::{Authority, Subject};
+use self::certificates::{Authority, Subject, distinguished_name};
+use super::address::NodeAddresses;
 use super::admin;
 use super::error::LabError;
 use super::name::LabName;
@@ -38,52 +39,41 @@ const READER: &str = "reader";
 const KEPT: &str = "kept";
 
 /// How a node names itself in IKE.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Identity {
-    HostName(String),
-    /// By its certificate's subject; its host name is in the certificate as well.
-    DistinguishedName {
-        /// The subject as RFC 4514 writes it.
-        subject: String,
-        host_name: String,
-    },
+struct Identity {
+    host_name: String,
+    /// Its certificate's subject as RFC 4514 writes it, if it goes by that; the host name is in the certificate as well.
+    subject: Option<String>,
 }
 
 impl Identity {
+    fn new(name: &str, domain: &str, by_subject: bool) -> Self {
+        Self {
+            host_name: format!("{name}.{domain}"),
+            subject: by_subject.then(|| distinguished_name(name)),
+        }
+    }
+
     fn configuration(&self) -> IdentityConfig {
-        let (kind, value) = match self {
-            Self::HostName(name) => (IdentityKind::Fqdn, name),
-            Self::DistinguishedName { subject, .. } => (IdentityKind::DistinguishedName, subject),
+        let (kind, value) = match &self.subject {
+            None => (IdentityKind::Fqdn, self.host_name.clone()),
+            Some(subject) => (IdentityKind::DistinguishedName, subject.clone()),
         };
-        let value = value.clone();
         IdentityConfig { kind, value }
     }
 
     /// The same in the words of a key server.
     fn pattern(&self) -> IdentityPattern {
-        let (kind, value) = match self {
-            Self::HostName(name) => (PatternKind::Fqdn, name),
-            Self::DistinguishedName { subject, .. } => (PatternKind::DistinguishedName, subject),
+        let (kind, value) = match &self.subject {
+            None => (PatternKind::Fqdn, self.host_name.clone()),
+            Some(subject) => (PatternKind::DistinguishedName, subject.clone()),
         };
-        let value = value.clone();
         IdentityPattern { kind, value }
-    }
-
-    fn host_name(&self) -> &str {
-        match self {
-            Self::HostName(name)
-            | Self::DistinguishedName {
-                host_name: name, ..
-            } => name,
-        }
     }
 
     /// The identity as the key server's member list shows it.
     fn display(&self) -> String {
-        match self {
-            Self::HostName(name) => format!("FQDN:{name}"),
-            Self::DistinguishedName { subject, .. } => format!("DistinguishedName:{subject}"),
-        }
+        let IdentityPattern { kind, value } = self.pattern();
+        format!("{kind}:{value}")
     }
 }
 
@@ -151,20 +141,18 @@ impl<'a> Provisioner<'a> {
             for planned in &cluster.key_servers {
                 let configuration = self.key_server(index, planned)?;
                 let groups = self.plan.groups.iter();
+                let admin = (planned.addresses.ipv4, key_server::ADMIN_PORT);
                 nodes.push(Node {
-                    role: NodeRole::KeyServer,
                     identity: Self::key_server_identity(&planned.name).display(),
                     groups: groups
                         .filter(|group| group.cluster == index)
                         .map(|group| group.policy.name.clone())
                         .collect(),
                     program: programs.key_server.clone(),
-                    admin: Some(SocketAddr::new(
-                        planned.addresses.ipv4.into(),
-                        key_server::ADMIN_PORT,
-                    )),
+                    admin: Some(SocketAddr::from(admin)),
                     priority: Some(planned.priority),
-                    ..self.node(&planned.name, planned.addresses, configuration)
+                    configuration,
+                    ..self.node(&planned.name, NodeRole::KeyServer, planned.addresses)
                 });
             }
         }
@@ -184,7 +172,6 @@ impl<'a> Provisioner<'a> {
         let memberships = planned.memberships.iter();
         let directory = self.lab.directory().join(&planned.name);
         Ok(Node {
-            role: NodeRole::Member,
             identity: self.member_identity(planned).display(),
             groups: memberships
                 .map(|(group, _)| self.plan.groups[*group].policy.name.clone())
@@ -192,7 +179,8 @@ impl<'a> Provisioner<'a> {
             bypass: self.bypass(planned),
             program: programs.member.clone(),
             control_socket: Some(member::control_socket(&directory)),
-            ..self.node(&planned.name, planned.addresses, configuration)
+            configuration,
+            ..self.node(&planned.name, NodeRole::Member, planned.addresses)
         })
     }
 
@@ -207,28 +195,10 @@ impl<'a> Provisioner<'a> {
         flows.flat_map(|flow| flow::rules(&flow)).collect()
     }
 
-    fn node(
-        &self,
-        name: &str,
-        addresses: super::address::NodeAddresses,
-        configuration: PathBuf,
-    ) -> Node {
+    fn node(&self, name: &str, role: NodeRole, addresses: NodeAddresses) -> Node {
         Node {
-            name: name.to_owned(),
-            role: NodeRole::Member,
-            namespace: self.lab.namespace(name),
-            addresses,
-            behind: self.plan.in_front_of(name),
-            identity: String::new(),
-            bypass: Vec::new(),
-            groups: Vec::new(),
-            program: PathBuf::new(),
             log: self.lab.directory().join(name).join("log"),
-            configuration,
-            admin: None,
-            priority: None,
-            control_socket: None,
-            process: None,
+            ..Node::new(self.lab, self.plan, name, role, addresses)
         }
     }
 
@@ -239,10 +209,7 @@ impl<'a> Provisioner<'a> {
             servers.sort_by_key(|server| std::cmp::Reverse(server.priority));
             Group {
                 policy: group.policy.clone(),
-                key_servers: servers
-                    .into_iter()
-                    .map(|server| server.name.clone())
-                    .collect(),
+                key_servers: servers.iter().map(|it| it.name.clone()).collect(),
             }
         });
         groups.collect()
@@ -258,8 +225,7 @@ impl<'a> Provisioner<'a> {
                 dns_names: vec![format!("{name}.getvpn")],
                 ..Subject::default()
             };
-            self.tls
-                .issue_for_client(&subject, &files.certificate, &files.key)?;
+            self.tls.issue_for_client(&subject, files)?;
         }
         write_private(&files.trust, self.tls.certificate().as_bytes())
     }
@@ -273,49 +239,32 @@ impl<'a> Provisioner<'a> {
         Ok(directory)
     }
 
-    fn tls_certificate(
+    fn ike_certificate(
         &self,
         name: &str,
-        address: IpAddr,
-        directory: &Path,
+        identity: &Identity,
+        addresses: NodeAddresses,
     ) -> Result<(), LabError> {
         let subject = Subject {
             common_name: name.to_owned(),
-            dns_names: vec![name.to_owned(), format!("{name}.{KEY_SERVER_DOMAIN}")],
-            addresses: vec![address],
+            dns_names: vec![identity.host_name.clone()],
+            addresses: addresses.both().to_vec(),
         };
-        let (chain, key) = (directory.join("tls.pem"), directory.join("tls.key"));
-        self.tls.issue(&subject, &chain, &key)?;
-        write_private(
-            &directory.join("tls-ca.pem"),
-            self.tls.certificate().as_bytes(),
-        )
-    }
-
-    fn ike_certificate(&self, subject: &Subject, directory: &Path) -> Result<(), LabError> {
-        let (chain, key) = (directory.join("ike.pem"), directory.join("ike.key"));
-        self.ike.issue(subject, &chain, &key)?;
-        write_private(
-            &directory.join("ike-ca.pem"),
-            self.ike.certificate().as_bytes(),
-        )
+        let directory = self.lab.directory().join(name);
+        self.ike.equip(&subject, &directory, "ike")
     }
 
     /// Key servers name themselves by host name whatever their members do: a member trusts a name that the certificate
     /// holds as well.
     fn key_server_identity(name: &str) -> Identity {
-        identity(name, KEY_SERVER_DOMAIN, false)
+        Identity::new(name, KEY_SERVER_DOMAIN, false)
     }
 
     fn member_identity(&self, member: &MemberPlan) -> Identity {
         let by_subject = member.memberships.iter().any(|(group, _)| {
             self.plan.groups[*group].resource.spec.identity == IdentityMode::DistinguishedName
         });
-        identity(&member.name, MEMBER_DOMAIN, by_subject)
-    }
-
-    fn member_uses_certificates(&self, member: &MemberPlan) -> bool {
-        uses(self.plan, member, AuthenticationMode::Certificate)
+        Identity::new(&member.name, MEMBER_DOMAIN, by_subject)
     }
 
     fn cluster_uses_certificates(&self, cluster: usize) -> bool {
@@ -327,20 +276,12 @@ impl<'a> Provisioner<'a> {
 
     /// Identities and pre-shared keys of the members that this set of key servers serves.
     fn pre_shared_keys_of(&self, cluster: usize) -> impl Iterator<Item = (Identity, &str)> {
-        let served = move |member: &&MemberPlan| {
-            member
-                .memberships
-                .iter()
-                .any(|(group, _)| self.plan.groups[*group].cluster == cluster)
-        };
-        self.plan
-            .members
-            .iter()
-            .filter(served)
-            .filter_map(|member| {
-                let key = self.pre_shared_keys.get(&member.name)?;
-                Some((self.member_identity(member), key.as_str()))
-            })
+        self.plan.members.iter().filter_map(move |member| {
+            let key = self.pre_shared_keys.get(&member.name)?;
+            let mut memberships = member.memberships.iter();
+            let served = memberships.any(|(group, _)| self.plan.groups[*group].cluster == cluster);
+            served.then(|| (self.member_identity(member), key.as_str()))
+        })
     }
 }
 
@@ -357,21 +298,6 @@ fn uses(plan: &Plan, member: &MemberPlan, mode: AuthenticationMode) -> bool {
         .memberships
         .iter()
         .any(|(group, _)| plan.groups[*group].resource.spec.authentication.mode == mode)
-}
-
-fn identity(name: &str, domain: &str, by_subject: bool) -> Identity {
-    let host_name = format!("{name}.{domain}");
-    if !by_subject {
-        return Identity::HostName(host_name);
-    }
-    let subject = Subject {
-        common_name: name.to_owned(),
-        ..Subject::default()
-    };
-    Identity::DistinguishedName {
-        subject: subject.distinguished_name(),
-        host_name,
-    }
 }
 
 fn certificate_files() -> CertificateFiles {

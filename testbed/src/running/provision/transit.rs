@@ -1,7 +1,5 @@
 //! What a member lets pass unencrypted for key servers and for others who register with them.
 
-use std::net::{IpAddr, SocketAddr};
-
 use crds::v1alpha1::{Cidr, Flow, GroupMember, PortRange, Protocol};
 use operator_core::member::{Surroundings, presets};
 
@@ -21,14 +19,9 @@ impl Provisioner<'_> {
         resource: &GroupMember,
     ) -> Vec<Flow> {
         let cluster = &self.plan.clusters[self.plan.groups[group].cluster];
-        let addresses = cluster
-            .key_servers
-            .iter()
-            .map(|node| IpAddr::V4(node.addresses.ipv4));
+        let addresses = cluster.key_servers.iter().map(|node| node.addresses.ipv4);
         let surroundings = Surroundings {
-            key_servers: addresses
-                .map(|address| SocketAddr::new(address, REGISTRATION_PORT))
-                .collect(),
+            key_servers: addresses.map(|it| (it, REGISTRATION_PORT).into()).collect(),
             ..Surroundings::default()
         };
         let behind = cluster.key_servers.iter().filter(|node| {
