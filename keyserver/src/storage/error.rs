@@ -46,8 +46,7 @@ pub enum StorageError {
         given: String,
     },
     /// The store belongs to another formation of key servers.
-    # [error("{}: belongs to incarnation {stored}, the other key servers are of incarnation {offered}; it is not mixed: use
-    # the right dataDirectory, or an empty one to join again", path.display())]
+    #[error("{}: belongs to incarnation {stored}, the other key servers are of incarnation {offered}; it is not mixed: use the right dataDirectory, or an empty one to join again", path.display())]
     ForeignIncarnation {
         path: PathBuf,
         /// Incarnation in the file.
@@ -55,8 +54,7 @@ pub enum StorageError {
         offered: Incarnation,
     },
     /// Stored octets are damaged.
-    # [error("{}: damaged: {what}; the process stops rather than trust it. Let this key server join again with an empty
-    # dataDirectory; the others hold the state", path.display())]
+    #[error("{}: damaged: {what}; the process stops rather than trust it. Let this key server join again with an empty dataDirectory; the others hold the state", path.display())]
     Corrupt {
         path: PathBuf,
         /// What failed its check.
