@@ -17,6 +17,7 @@ mod multicast;
 pub mod process;
 pub mod program;
 pub mod raft;
+mod raft_layout;
 pub mod raft_types;
 pub mod runner;
 mod shared;

@@ -12,6 +12,7 @@ use super::format::{self, DATA, HEADER, Identity, LOG, META, SNAPSHOT, STATE};
 use super::lock::DirectoryLock;
 use super::opening::{create, open_database, read_header, write_header};
 use super::sealing::SealingKey;
+use crate::raft_layout;
 use crate::raft_types::{Entry, LogId, SnapshotMeta, SnapshotOctets, Vote};
 
 const NAME: &str = "keyserver.redb";
@@ -139,7 +140,7 @@ impl StoreFile {
                 .get(DATA)?
                 .ok_or_else(|| self.corrupt("the snapshot has no contents"))?;
             let meta = self.open_record("snapshot", META.as_bytes(), meta.value())?;
-            let meta = format::parse_meta(&meta).map_err(|error| self.corrupt(error))?;
+            let meta = raft_layout::parse(&meta).map_err(|error| self.corrupt(error))?;
             let mut data = self.open_record("snapshot", DATA.as_bytes(), data.value())?;
             let data = SnapshotOctets::new(std::mem::take(&mut *data));
             Ok(Some((meta, data)))
@@ -200,10 +201,10 @@ impl StoreFile {
             )?))
         };
         let position = |name| -> Result<_, Fault> {
-            let position = record(name)?.map(|octets| format::parse_position(&octets));
+            let position = record(name)?.map(|octets| raft_layout::parse(&octets));
             Ok(position.transpose().map_err(|error| self.corrupt(error))?)
         };
-        let vote = record(format::VOTE)?.map(|octets| format::parse_vote(&octets));
+        let vote = record(format::VOTE)?.map(|octets| raft_layout::parse(&octets));
         let mut recovered = Recovered {
             vote: vote.transpose().map_err(|error| self.corrupt(error))?,
             committed: position(format::COMMITTED)?,
@@ -232,7 +233,7 @@ impl StoreFile {
 
     fn entry(&self, index: u64, sealed: &[u8]) -> Result<Entry, StorageError> {
         let record = self.open_record("log", &index.to_be_bytes(), sealed)?;
-        let entry = format::parse_entry(&record).map_err(|error| self.corrupt(error))?;
+        let entry: Entry = raft_layout::parse(&record).map_err(|error| self.corrupt(error))?;
         if entry.log_id.index() == index {
             Ok(entry)
         } else {

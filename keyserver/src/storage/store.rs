@@ -15,9 +15,10 @@ use tokio::sync::{oneshot, watch};
 use super::database::{Change, Recovered, StoreFile};
 use super::error::StorageError;
 use super::fault::{corrupt, environment};
-use super::format::{self, Identity, PURGED, VOTE};
+use super::format::{Identity, PURGED, VOTE};
 use super::sealing::SealingKey;
 use super::writer::{self, Done, Operation};
+use crate::raft_layout;
 use crate::raft_types::{
     Entry, Incarnation, LogId, NodeId, SnapshotMeta, SnapshotOctets, Types, Vote,
 };
@@ -148,7 +149,7 @@ impl Store {
                 return Ok(());
             }
             memory.snapshot = meta.last_log_id;
-            let meta = format::write_meta(meta);
+            let meta = raft_layout::write(meta);
             // With the lock held: the writer gets them in this order.
             self.order(vec![Change::Snapshot { meta, data }])
         };
@@ -177,7 +178,7 @@ impl Store {
     }
 
     pub(super) async fn save_vote(&self, vote: &Vote) -> Result<(), StorageError> {
-        let record = format::write_vote(vote);
+        let record = raft_layout::write(vote);
         self.write(vec![Change::State { name: VOTE, record }])
             .await?;
         self.memory().vote = Some(*vote);
@@ -187,7 +188,7 @@ impl Store {
     pub(super) fn save_committed(&self, committed: Option<LogId>) {
         self.memory().committed = committed;
         if let Some(committed) = committed {
-            self.send(Operation::Committed(format::write_position(&committed)));
+            self.send(Operation::Committed(raft_layout::write(&committed)));
         }
     }
 
@@ -200,7 +201,7 @@ impl Store {
         let indexes: Vec<u64> = entries.iter().map(|entry| entry.log_id.index()).collect();
         for entry in entries {
             let index = entry.log_id.index();
-            let record = format::write_entry(&entry);
+            let record = raft_layout::write(&entry);
             memory.since_snapshot = memory.since_snapshot.saturating_add(record.len());
             changes.push(Change::Entry { index, record });
             memory.last = Some(entry.log_id);
@@ -246,7 +247,7 @@ impl Store {
     }
 
     pub(super) async fn purge(&self, through: LogId) -> Result<(), StorageError> {
-        let record = format::write_position(&through);
+        let record = raft_layout::write(&through);
         let index = through.index();
         self.write(vec![
             Change::State {

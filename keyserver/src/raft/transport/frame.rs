@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use zeroize::Zeroizing;
 
+use crate::raft_layout;
 use crate::raft_types::{
     CommandOctets, Incarnation, KeyServerNode, NodeId, OutcomeOctets, SigningKeys, SnapshotMeta,
     Types, Vote,
@@ -70,10 +71,10 @@ pub(crate) enum Body {
 pub(crate) enum Request {
     /// Who are you? With what the sender says about itself.
     Hello(Option<Box<Introduction>>),
-    Append(AppendEntriesRequest<Types>),
-    Vote(VoteRequest<Types>),
-    PreVote(VoteRequest<Types>),
-    TransferLeader(TransferLeaderRequest<Types>),
+    Append(#[serde(with = "raft_layout")] AppendEntriesRequest<Types>),
+    Vote(#[serde(with = "raft_layout")] VoteRequest<Types>),
+    PreVote(#[serde(with = "raft_layout")] VoteRequest<Types>),
+    TransferLeader(#[serde(with = "raft_layout")] TransferLeaderRequest<Types>),
     Snapshot(SnapshotChunk),
     Propose(CommandOctets),
 }
@@ -91,8 +92,12 @@ pub struct Introduction {
 /// Part of a snapshot; chunks of one transfer arrive in order on one connection.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
+    #[serde(with = "raft_layout")]
     pub(crate) vote: Vote,
+    #[serde(with = "raft_layout")]
     pub(crate) meta: SnapshotMeta,
+    /// A zero octet that the frame has here: the length of a name, which is always empty.
+    pub(crate) reserved: u8,
     pub(crate) transfer: u64,
     pub(crate) offset: u64,
     pub(crate) data: CommandOctets,
@@ -103,12 +108,12 @@ pub(crate) struct SnapshotChunk {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Answer {
     Hello(Hello),
-    Append(AppendEntriesResponse<Types>),
-    Vote(VoteResponse<Types>),
-    PreVote(VoteResponse<Types>),
-    TransferLeader(TransferLeaderResponse<Types>),
+    Append(#[serde(with = "raft_layout")] AppendEntriesResponse<Types>),
+    Vote(#[serde(with = "raft_layout")] VoteResponse<Types>),
+    PreVote(#[serde(with = "raft_layout")] VoteResponse<Types>),
+    TransferLeader(#[serde(with = "raft_layout")] TransferLeaderResponse<Types>),
     /// Present for the last chunk.
-    Snapshot(Option<SnapshotResponse<Types>>),
+    Snapshot(#[serde(with = "raft_layout")] Option<SnapshotResponse<Types>>),
     Propose(Result<Applied, ProposalRefusal>),
 }
 
@@ -289,6 +294,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use openraft::EntryPayload;
+    use openraft::raft::TransferLeaderError;
 
     use super::*;
     use crate::raft_types::{CommittedLeaderId, Entry, LogId, Membership, StoredMembership};
@@ -303,7 +309,7 @@ mod tests {
         }
     }
 
-    /// One of each message. Most hold types of the consensus library, whose next release may write them differently.
+    /// One of each message.
     fn one_of_each() -> Vec<Body> {
         let position = |index| {
             LogId::new(
@@ -362,6 +368,7 @@ mod tests {
             Request::Snapshot(SnapshotChunk {
                 vote,
                 meta,
+                reserved: 0,
                 transfer: 1,
                 offset: 2,
                 data: CommandOctets::new(vec![7; 3]),
@@ -389,7 +396,22 @@ mod tests {
         let answers = answers.into_iter().map(|it| Body::Answer(Box::new(Ok(it))));
         let refused = Body::Answer(Box::new(Err(Refusal::Removed)));
         let others = [refused, Body::Renew];
-        requests.chain(answers).chain(others).collect()
+        let not_transferred = [
+            TransferLeaderError::VoteChanged {
+                expected: vote,
+                actual: Vote::new_committed(6, 7),
+            },
+            TransferLeaderError::LogNotFlushed {
+                expected: Some(position(8)),
+                actual: None,
+            },
+        ]
+        .map(|error| Body::Answer(Box::new(Ok(Answer::TransferLeader(Err(error))))));
+        requests
+            .chain(answers)
+            .chain(others)
+            .chain(not_transferred)
+            .collect()
     }
 
     #[test]
@@ -402,6 +424,11 @@ mod tests {
             })
             .collect();
         assert_eq!(written, include_str!("frames.txt"));
+        for (line, body) in written.lines().zip(one_of_each()) {
+            let octets = hex::decode(line).expect("hexadecimal");
+            let read: Frame = postcard::from_bytes(&octets[5..]).expect("decodes");
+            assert_eq!(format!("{:?}", read.body), format!("{body:?}"));
+        }
     }
 
     #[tokio::test]

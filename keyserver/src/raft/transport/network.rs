@@ -198,6 +198,7 @@ impl RaftNetworkV2<Types> for Client {
                 let chunk = SnapshotChunk {
                     vote,
                     meta: snapshot.meta.clone(),
+                    reserved: 0,
                     transfer,
                     offset: offset as u64,
                     data: CommandOctets::new(octets.get(offset..end).unwrap_or_default().to_vec()),
