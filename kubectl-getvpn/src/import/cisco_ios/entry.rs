@@ -15,6 +15,8 @@ pub(super) struct Entry {
     pub(super) line: usize,
     /// The line without what stands in front of `permit` or `deny`.
     pub(super) text: String,
+    /// Whether its list is one for IPv6.
+    pub(super) ipv6: bool,
     /// `permit`, otherwise `deny`.
     pub(super) permit: bool,
     /// IP protocol; `None` for any.
@@ -106,6 +108,7 @@ fn begun(line: usize, sequence: Option<u32>, words: &[String], ipv6: bool) -> En
     Entry {
         line,
         text: words.join(" "),
+        ipv6,
         source: anywhere.clone(),
         destination: anywhere,
         sequence,

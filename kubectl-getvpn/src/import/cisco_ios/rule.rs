@@ -1,6 +1,6 @@
 //! Access lists written out: one rule for each pair of prefixes, and what rules have to do with each other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 
@@ -203,8 +203,7 @@ fn expand_entry(
     if let Some(problem) = entry.unread {
         stays(problem);
     }
-    let mut written = entry.source.nets.iter().chain(&entry.destination.nets);
-    let anywhere = address::any(written.any(|net| net.addr().is_ipv6()));
+    let anywhere = address::any(entry.ipv6);
     let mut nets = |place: &Place| match nets_of(device, place) {
         Ok(nets) => Some(nets),
         Err(problem) => stays(&problem).then(|| vec![anywhere]),
@@ -288,7 +287,12 @@ fn held<T: Clone>(
 ) -> Result<Vec<T>, String> {
     let mut held = Vec::new();
     let mut next = vec![(name, 0)];
+    // Groups that hold each other many times would take for ever.
+    let mut visited = BTreeSet::new();
     while let Some((name, depth)) = next.pop() {
+        if !visited.insert((name, depth)) {
+            continue;
+        }
         if depth >= DEEPEST_GROUP {
             return Err(format!("the object group `{name}` holds itself"));
         }

@@ -306,6 +306,42 @@ fn object_groups_stand_for_their_networks_and_services() {
 }
 
 #[test]
+fn a_permit_between_unknown_object_groups_stays_in_the_ip_version_of_its_list() {
+    let list = "ipv6 access-list SIX\n permit ipv6 object-group FROM object-group TO\n";
+    let text = key_server(list)
+        .replace("group G", "group ipv6 G")
+        .replace("ipv4 101", "ipv6 SIX");
+    let packet = Rule {
+        source: "2001:db8::1/128".parse().expect("a host"),
+        destination: "2001:db8::2/128".parse().expect("a host"),
+        ..packet(6, [0; 4], (9, 9), [0; 4])
+    };
+    assert!(encrypts(&policy_of(&accepted_text(&text).1), &packet));
+}
+
+#[test]
+fn an_object_group_that_is_held_in_many_ways_is_read_once() {
+    // 30 to the 6th ways lead to the host.
+    let mut text = String::new();
+    for (level, index) in (0..7).flat_map(|level| (0..30).map(move |index| (level, index))) {
+        writeln!(
+            text,
+            "object-group network G{level}-{index}\n host 10.7.7.{level}"
+        )
+        .expect("room");
+        for inner in (0..30).filter(|_| level < 6) {
+            writeln!(text, " group-object G{}-{inner}", level + 1).expect("room");
+        }
+    }
+    text.push_str("access-list 101 permit ip object-group G0-0 any\n");
+    let policy = policy_of(&accepted_text(&key_server(&text)).1);
+    for (host, expected) in [(6, true), (7, false)] {
+        let packet = packet(6, [10, 7, 7, host], (9, 9), [10, 1, 1, 1]);
+        assert_eq!(encrypts(&policy, &packet), expected);
+    }
+}
+
+#[test]
 fn the_profile_that_gikev2_names_decides_how_members_prove_themselves() {
     for (remote, mode) in [
         ("pre-share key s3cr3t", AuthenticationMode::PreSharedKey),
