@@ -5,7 +5,9 @@ use kube::runtime::finalizer;
 use operator_core::key_server::ownership::{self, Foreign};
 
 use crate::authority::AuthorityError;
-use crate::fetch::CLAIM;
+
+/// How the words for resizing a volume begin.
+pub(crate) const GROW: &str = "let volume claim";
 
 /// Why a reconciliation failed.
 #[derive(Debug, thiserror::Error)]
@@ -128,7 +130,7 @@ impl Error {
             } => match status.code {
                 403 if status.message.contains("exceeded quota") => Some("QuotaExceeded"),
                 // The size of a claim: the storage class does not allow it.
-                403 | 422 if what.contains(CLAIM) => Some("StorageRejected"),
+                403 | 422 if what.starts_with(GROW) => Some("StorageRejected"),
                 // Something the group passes on, such as resources or labels of pods: its objects are refused until it changes.
                 422 => Some("InvalidValue"),
                 _ => None,

@@ -22,7 +22,7 @@ use super::admission;
 use crate::api;
 use crate::apply::aside;
 use crate::controllers::worker::{Memory, Worker};
-use crate::error::{Asking as _, Doing as _, Error};
+use crate::error::{Asking as _, Doing as _, Error, GROW};
 use crate::fetch;
 use crate::key_servers::Dialled;
 use crate::metrics::StepLabel;
@@ -274,7 +274,7 @@ async fn grow(worker: &Worker, inputs: &Inputs, claims: &[String]) -> Result<(),
     let (namespace, size) = (&inputs.namespace, &inputs.key_servers.storage.size);
     let api: Api<PersistentVolumeClaim> = Api::namespaced(worker.context.client.clone(), namespace);
     for name in claims {
-        let what = || format!("let volume claim {namespace}/{name} grow to {size}");
+        let what = || format!("{GROW} {namespace}/{name} grow to {size}");
         let found = api.get_metadata_opt(name).await.doing(what)?;
         // Another one may have its name by now.
         let Some(claim) = found.filter(|it| is_claim_of(&inputs.group, &it.metadata)) else {
