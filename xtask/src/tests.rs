@@ -233,31 +233,32 @@ fn lab_tests(tally: &mut Tally) -> Result<()> {
 
 /// Tests on a cluster of their own, beside one that a user may have running.
 fn cluster_tests(tally: &mut Tally, own: &cluster::Own) -> Result<()> {
-    let outcome = on_cluster(tally, own);
-    // Also when the user wants an end: nobody else looks for this cluster.
-    tally.call("end of the cluster", || own.down());
-    outcome?;
-    on_other_clusters(tally, own)
+    for like in Like::ALL {
+        let outcome = match like {
+            Like::Plain => on_cluster(tally, own),
+            other => on_other_cluster(tally, own, other.name()),
+        };
+        // Also after Ctrl-C: nothing else looks for this cluster.
+        tally.call("end of the cluster", || own.down());
+        outcome?;
+    }
+    Ok(())
 }
 
 /// Cluster tests that cover a day's work and need no cluster for themselves: those that run on every kind of cluster.
 const EVERYWHERE: &[&str] = &["injection::", "pod_life::", "quickstart::", "services::"];
 
-/// The same getvpn on clusters as others run them, one after the other.
-fn on_other_clusters(tally: &mut Tally, own: &cluster::Own) -> Result<()> {
-    let others = Like::ALL.into_iter().filter(|like| *like != Like::Plain);
-    for like in others.map(Like::name) {
-        let up = ["up", "--like", like];
-        let name = |of: &str| format!("{of} as `{like}`");
-        let ready = tally.check(&name("a cluster"), &mut own.xtask(&up))?
-            && tally.check(
-                &name("images and chart on a cluster"),
-                &mut own.xtask(&["install", "--profile", "dev"]),
-            )?;
-        if ready {
-            tally.cargo_test(&name("cluster tests"), &mut together_on(own, EVERYWHERE))?;
-        }
-        tally.call(&name("end of the cluster"), || own.down());
+/// The same getvpn on a cluster as others run it.
+fn on_other_cluster(tally: &mut Tally, own: &cluster::Own, like: &str) -> Result<()> {
+    let up = ["up", "--like", like];
+    let name = |of: &str| format!("{of} as `{like}`");
+    let ready = tally.check(&name("a cluster"), &mut own.xtask(&up))?
+        && tally.check(
+            &name("images and chart on a cluster"),
+            &mut own.xtask(&["install", "--profile", "dev"]),
+        )?;
+    if ready {
+        tally.cargo_test(&name("cluster tests"), &mut together_on(own, EVERYWHERE))?;
     }
     Ok(())
 }

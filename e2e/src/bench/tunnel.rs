@@ -119,6 +119,7 @@ impl Tunnel {
                 Err(error) if Instant::now() > deadline => {
                     return Err(error).context("it carries no packets");
                 }
+                Ok(text) if Instant::now() > deadline => anyhow::bail!("it loses packets: {text}"),
                 Ok(_) | Err(_) => {}
             }
         }
