@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use testbed::capture::LiveCapture;
+use testbed::capture::{LiveCapture, Packet, protocol};
 
 use super::Cluster;
 use crate::traffic::CANARY;
@@ -54,7 +54,8 @@ impl ClusterWatch {
             captures.push(LiveCapture::start(&namespace, (), move |(), frame| {
                 // Searched before the lock is taken, for which the other captures wait.
                 let canary = frame.bytes.windows(CANARY.len()).any(|part| part == CANARY);
-                lock(&judge).count(canary, Packet::parse(frame.bytes));
+                let packet = Packet::parse(frame.bytes).filter(|it| it.source.is_ipv4());
+                lock(&judge).count(canary, packet);
                 Ok(())
             })?);
         }
@@ -99,61 +100,30 @@ fn lock(judge: &Mutex<Judge>) -> MutexGuard<'_, Judge> {
 }
 
 impl Judge {
-    fn count(&mut self, canary: bool, packet: Option<Packet>) {
+    fn count(&mut self, canary: bool, packet: Option<Packet<'_>>) {
         self.seen.canary += u64::from(canary);
         let Some(packet) = packet else { return };
-        let esp = packet.protocol == 50 || packet.has_udp_port(ENCAPSULATED);
+        let (source, destination, ports) = (packet.source, packet.destination, packet.ports());
+        let udp_ports = ports.filter(|_| packet.protocol == protocol::UDP);
+        let has_udp_port = |port| udp_ports.is_some_and(|(from, to)| from == port || to == port);
+        let esp = packet.protocol == protocol::ESP || has_udp_port(ENCAPSULATED);
         if esp {
             self.first_esp.get_or_insert_with(Instant::now);
         }
-        let among =
-            self.members.contains(&packet.source) && self.members.contains(&packet.destination);
-        if !among && packet.ports.is_none_or(|(_, to)| self.port != Some(to)) {
+        let among = self.members.contains(&source) && self.members.contains(&destination);
+        if !among && ports.is_none_or(|(_, to)| self.port != Some(to)) {
             return;
         }
         if esp {
             self.seen.esp += 1;
-        } else if !packet.has_udp_port(IKE) {
+        } else if !has_udp_port(IKE) {
             self.seen.clear += 1;
             if self.seen.examples.len() < 20 {
-                self.seen.examples.insert(format!("{packet:?}"));
+                self.seen.examples.insert(format!(
+                    "Packet {{ source: {source}, destination: {destination}, protocol: {}, ports: {ports:?} }}",
+                    packet.protocol
+                ));
             }
         }
-    }
-}
-
-#[derive(Debug)]
-struct Packet {
-    source: IpAddr,
-    destination: IpAddr,
-    protocol: u8,
-    ports: Option<(u16, u16)>,
-}
-
-impl Packet {
-    fn has_udp_port(&self, port: u16) -> bool {
-        let ports = self.ports.filter(|_| self.protocol == 17);
-        ports.is_some_and(|(from, to)| from == port || to == port)
-    }
-
-    /// An IPv4 packet in an Ethernet frame.
-    fn parse(frame: &[u8]) -> Option<Self> {
-        let word = |at: usize| Some(u16::from_be_bytes(*frame.get(at..)?.first_chunk()?));
-        let address = |at: usize| Some(IpAddr::from(*frame.get(at..)?.first_chunk::<4>()?));
-        if word(12)? != 0x0800 {
-            return None;
-        }
-        let header = usize::from(frame.get(14)? & 0x0f) * 4;
-        let protocol = *frame.get(23)?;
-        let first = word(20)? & 0x1fff == 0;
-        let ports = (first && matches!(protocol, 6 | 17))
-            .then(|| Some((word(14 + header)?, word(16 + header)?)))
-            .flatten();
-        Some(Self {
-            source: address(26)?,
-            destination: address(30)?,
-            protocol,
-            ports,
-        })
     }
 }

@@ -1,7 +1,8 @@
 //! Reads what matters of an Ethernet frame: addresses, protocol, ports, payload.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::ops::Range;
+use std::net::IpAddr;
+
+use etherparse::{EtherType, IpNumber, Ipv6ExtensionSlice, LaxIpSlice, LaxIpv6Slice};
 
 /// Length of an Ethernet header without tags.
 pub(super) const ETHERNET_HEADER: usize = 14;
@@ -27,99 +28,48 @@ pub struct Packet<'a> {
     pub later_fragment: bool,
     /// What follows the IP headers, without link-layer padding.
     pub payload: &'a [u8],
-    /// Where `payload` is in the frame.
-    pub payload_range: Range<usize>,
+    /// Where `payload` starts in the frame.
+    pub payload_offset: usize,
 }
 
 impl<'a> Packet<'a> {
     /// Reads an IPv4 or IPv6 packet; `None` for anything else or malformed.
+    ///
+    /// The payload ends with the frame where the packet is truncated, and where its length field is 0: a packet of
+    /// segmentation offload is longer than the field can say. An Authentication Header is payload, as ESP is.
     pub fn parse(frame: &'a [u8]) -> Option<Self> {
-        match u16_at(frame, 12)? {
-            0x0800 => Self::parse_ipv4(frame),
-            0x86dd => Self::parse_ipv6(frame),
-            _ => None,
-        }
-    }
-
-    fn parse_ipv4(frame: &'a [u8]) -> Option<Self> {
-        let ip = frame.get(ETHERNET_HEADER..)?;
-        let header = usize::from(ip.first()? & 0x0f).checked_mul(4)?;
-        let total = usize::from(u16_at(ip, 2)?);
-        let fragment = u16_at(ip, 6)? & 0x1fff;
-        // A packet of segmentation offload is longer than its length field can say.
-        let end = if total == 0 {
-            ip.len()
-        } else {
-            total.max(header)
-        };
-        let address = |offset: usize| -> Option<IpAddr> {
-            let octets: [u8; 4] = ip.get(offset..offset.checked_add(4)?)?.try_into().ok()?;
-            Some(Ipv4Addr::from(octets).into())
-        };
-        Self::new(
-            frame,
-            (address(12)?, address(16)?),
-            (*ip.get(9)?, fragment != 0),
-            (header, end),
-        )
-    }
-
-    fn parse_ipv6(frame: &'a [u8]) -> Option<Self> {
-        let ip = frame.get(ETHERNET_HEADER..)?;
-        let length = usize::from(u16_at(ip, 4)?);
-        let end = if length == 0 {
-            ip.len()
-        } else {
-            length.checked_add(40)?
-        };
-        let address = |offset: usize| -> Option<IpAddr> {
-            let octets: [u8; 16] = ip.get(offset..offset.checked_add(16)?)?.try_into().ok()?;
-            Some(Ipv6Addr::from(octets).into())
-        };
-        let (mut next, mut offset, mut later_fragment) = (*ip.get(6)?, 40_usize, false);
-        loop {
-            match next {
-                // Hop-by-hop, routing, destination options (RFC 8200 §4).
-                0 | 43 | 60 => {
-                    let length = usize::from(*ip.get(offset.checked_add(1)?)?);
-                    next = *ip.get(offset)?;
-                    offset = offset.checked_add(length.checked_add(1)?.checked_mul(8)?)?;
-                }
-                // Fragment (RFC 8200 §4.5).
-                44 => {
-                    later_fragment |= u16_at(ip, offset.checked_add(2)?)? & 0xfff8 != 0;
-                    next = *ip.get(offset)?;
-                    offset = offset.checked_add(8)?;
-                    if later_fragment {
-                        break;
-                    }
-                }
-                _ => break,
+        let (ip, _) = LaxIpSlice::from_slice(frame.get(ETHERNET_HEADER..)?).ok()?;
+        // `skipped` are all headers that etherparse reads, which may be more than those before our payload.
+        let (protocol, later_fragment, start, skipped) = match (EtherType(u16_at(frame, 12)?), &ip)
+        {
+            (EtherType::IPV4, LaxIpSlice::Ipv4(ip)) => {
+                let header = ip.header();
+                let later_fragment = header.fragments_offset().value() != 0;
+                let start = header.slice().len();
+                let authentication = ip.extensions().auth.map_or(0, |it| it.slice().len());
+                (
+                    header.protocol(),
+                    later_fragment,
+                    start,
+                    start + authentication,
+                )
             }
-        }
-        Self::new(
-            frame,
-            (address(8)?, address(24)?),
-            (next, later_fragment),
-            (offset, end),
-        )
-    }
-
-    fn new(
-        frame: &'a [u8],
-        (source, destination): (IpAddr, IpAddr),
-        (protocol, later_fragment): (u8, bool),
-        (start, end): (usize, usize),
-    ) -> Option<Self> {
-        let start = start.checked_add(ETHERNET_HEADER)?;
-        let end = end.checked_add(ETHERNET_HEADER)?.min(frame.len());
+            (EtherType::IPV6, LaxIpSlice::Ipv6(ip)) => {
+                let (protocol, later_fragment, start) = behind_extensions(ip)?;
+                let skipped = ip.header().slice().len() + ip.extensions().slice().len();
+                (protocol, later_fragment, start, skipped)
+            }
+            _ => return None,
+        };
+        let payload_offset = ETHERNET_HEADER + start;
+        let end = ETHERNET_HEADER + skipped + ip.payload().payload.len();
         Some(Self {
-            source,
-            destination,
-            protocol,
+            source: ip.source_addr(),
+            destination: ip.destination_addr(),
+            protocol: protocol.0,
             later_fragment,
-            payload: frame.get(start..end)?,
-            payload_range: start..end,
+            payload: frame.get(payload_offset..end)?,
+            payload_offset,
         })
     }
 
@@ -139,6 +89,30 @@ impl<'a> Packet<'a> {
         }
         self.payload.get(8..)
     }
+}
+
+/// The protocol of the payload, whether it is a later fragment, and where it starts; `None` if a header cannot be read.
+fn behind_extensions(ip: &LaxIpv6Slice<'_>) -> Option<(IpNumber, bool, usize)> {
+    use Ipv6ExtensionSlice::{Authentication, DestinationOptions, Fragment, HopByHop, Routing};
+    let (mut next, mut start) = (ip.header().next_header(), ip.header().slice().len());
+    for extension in ip.extensions().clone() {
+        match extension {
+            HopByHop(header) | Routing(header) | DestinationOptions(header) => {
+                (next, start) = (header.next_header(), start + header.slice().len());
+            }
+            Fragment(header) => {
+                (next, start) = (header.next_header(), start + header.slice().len());
+                // What follows is data, even if it looks like a header (RFC 8200 §4.5).
+                if header.fragment_offset().value() != 0 {
+                    return Some((next, true, start));
+                }
+            }
+            Authentication(_) => break,
+        }
+    }
+    // Hop-by-hop, routing, fragment, destination options (RFC 8200 §4).
+    let unread = matches!(next.0, 0 | 43 | 44 | 60);
+    (!unread).then_some((next, false, start))
 }
 
 pub(super) fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
@@ -202,5 +176,47 @@ mod tests {
         let packet = Packet::parse(&frame).expect("IPv6");
         assert_eq!(packet.protocol, protocol::UDP);
         assert_eq!(packet.ports(), Some((848, 848)));
+    }
+
+    fn ipv6(next: u8, payload: &[u8]) -> Vec<u8> {
+        let length = u8::try_from(payload.len()).expect("short");
+        let header = [0x86, 0xdd, 0x60, 0, 0, 0, 0, length, next, 64];
+        [&[0; 12][..], &header, &[0xfd; 32], payload].concat()
+    }
+
+    #[test]
+    fn a_truncated_packet_and_one_of_length_0_end_with_the_frame() {
+        let datagram = samples::udp(7, 9, b"abc");
+        let ipv4 = samples::ipv4(1, 2, protocol::UDP, &datagram);
+        for (mut frame, length_field) in [(ipv4, 17), (ipv6(protocol::UDP, &datagram), 19)] {
+            let truncated = Packet::parse(&frame[..frame.len() - 1]).expect("IP");
+            assert_eq!(truncated.udp_payload(), Some(b"ab".as_slice()));
+            frame[length_field] = 0;
+            assert_eq!(Packet::parse(&frame).expect("IP").payload, datagram);
+        }
+        assert_eq!(Packet::parse(&ipv6(60, &[17, 1, 0, 0, 0, 0, 0, 0])), None);
+    }
+
+    #[test]
+    fn a_later_fragment_has_neither_ports_nor_further_headers() {
+        let data = [17, 0, 1, 4, 0, 0, 0, 0];
+        let mut ipv4 = samples::ipv4(1, 2, protocol::UDP, &data);
+        ipv4[21] = 1;
+        let fragment = |next| ipv6(44, &[[next, 0, 0, 8, 0, 0, 0, 1], data].concat());
+        for (frame, protocol) in [(ipv4, 17), (fragment(17), 17), (fragment(60), 60)] {
+            let packet = Packet::parse(&frame).expect("IP");
+            assert!(packet.later_fragment);
+            assert_eq!((packet.protocol, packet.ports()), (protocol, None));
+            assert_eq!(packet.payload, data);
+        }
+    }
+
+    #[test]
+    fn an_authentication_header_is_payload() {
+        let payload = [&[17, 1][..], &[0; 10], &samples::udp(848, 848, b"")].concat();
+        for frame in [samples::ipv4(1, 2, 51, &payload), ipv6(51, &payload)] {
+            let packet = Packet::parse(&frame).expect("IP");
+            assert_eq!((packet.protocol, packet.payload), (51, payload.as_slice()));
+        }
     }
 }

@@ -30,14 +30,14 @@ pub(super) fn split(captured: &[u8], mut sink: impl FnMut(&[u8])) {
     else {
         return sink(frame);
     };
-    let start = packet.payload_range.start.saturating_add(UDP_HEADER);
+    let start = packet.payload_offset.saturating_add(UDP_HEADER);
     let (Some(headers), Some(payload)) = (frame.get(..start), frame.get(start..)) else {
         return sink(frame);
     };
     for segment in payload.chunks(size) {
         let mut out = headers.to_vec();
         out.extend_from_slice(segment);
-        correct_lengths(&mut out, packet.payload_range.start);
+        correct_lengths(&mut out, packet.payload_offset);
         sink(&out);
     }
 }
