@@ -7,6 +7,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use processes::shown;
 
 use crate::ahead::{Ahead, Outcome};
 use crate::conformance::Recorder;
@@ -280,12 +281,6 @@ fn parse_result(line: &str) -> Option<(u64, u64, u64)> {
             .find_map(|part| part.strip_suffix(word)?.trim().parse().ok())
     };
     Some((number("passed")?, number("failed")?, number("ignored")?))
-}
-
-fn shown(command: &Command) -> String {
-    let words = std::iter::once(command.get_program()).chain(command.get_args());
-    let words: Vec<_> = words.map(|word| word.to_string_lossy()).collect();
-    words.join(" ")
 }
 
 #[cfg(test)]

@@ -1,15 +1,13 @@
 //! Programs of others on the same machine: waits until they are quiet, and tells how much they took during a sample.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use processes::{Stat, with_descendants};
 use runtime::shutdown::Shutdown;
 
 use super::child::go_on;
 
-/// Ticks a second of the times in `/proc/PID/stat`; the same on every Linux (USER_HZ).
-const TICKS: f64 = 100.0;
 /// Share of all processors above which the others disturb.
 pub(super) const DISTURBS: f64 = 0.10;
 /// How long the others are watched to call them quiet.
@@ -70,55 +68,16 @@ impl Others {
 
     /// Processor seconds of all others that run, and of their children that have ended.
     fn seconds(&self) -> f64 {
-        let processes = running();
-        let ticks: u64 = foreign(&processes, &self.ours).map(|it| it.ticks).sum();
-        ticks as f64 / TICKS
+        // One that ends meanwhile is counted by its parent.
+        let processes = Stat::all();
+        let times = foreign(&processes, &self.ours).map(|it| it.processor);
+        times.sum::<Duration>().as_secs_f64()
     }
-}
-
-struct Process {
-    id: u32,
-    parent: u32,
-    ticks: u64,
-}
-
-impl Process {
-    /// Reads parent and times: the 4th and the 14th to 17th field (proc(5)).
-    fn of(id: u32, stat: &str) -> Option<Self> {
-        let (_, fields) = stat.rsplit_once(") ")?;
-        let mut fields = fields.split(' ').skip(1);
-        let parent = fields.next()?.parse().ok()?;
-        let mut ticks = 0_u64;
-        let mut times = fields.skip(9);
-        for _ in 0..4 {
-            ticks += times.next()?.parse::<u64>().ok()?;
-        }
-        Some(Self { id, parent, ticks })
-    }
-}
-
-/// All processes of this machine.
-fn running() -> Vec<Process> {
-    fs::read_dir("/proc")
-        .into_iter()
-        .flatten()
-        .filter_map(|entry| {
-            let id = entry.ok()?.file_name().to_str()?.parse().ok()?;
-            // One that ends meanwhile is counted by its parent.
-            Process::of(id, &fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
-        })
-        .collect()
 }
 
 /// Processes that are neither among `ours` nor started by one of them, nor the kernel's.
-fn foreign<'a>(processes: &'a [Process], ours: &[u32]) -> impl Iterator<Item = &'a Process> {
-    let mut ours = ours.to_vec();
-    let mut next = 0;
-    while let Some(parent) = ours.get(next).copied() {
-        let children = processes.iter().filter(|it| it.parent == parent);
-        ours.extend(children.map(|it| it.id));
-        next += 1;
-    }
+fn foreign<'a>(processes: &'a [Stat], ours: &[u32]) -> impl Iterator<Item = &'a Stat> {
+    let ours = with_descendants(ours, processes);
     processes
         .iter()
         .filter(move |it| it.id != KERNEL && it.parent != KERNEL && !ours.contains(&it.id))
@@ -131,17 +90,17 @@ mod self_tests {
     #[test]
     fn a_process_counts_with_its_ended_children() {
         let stat = "17 (a) b (c) S 4 17 17 0 -1 4194560 9 0 0 0 150 25 7 3 20 0 1 0 5 0 0";
-        let process = Process::of(17, stat).expect("it is whole");
-        assert_eq!((process.parent, process.ticks), (4, 185));
-        assert!(Process::of(17, "17 (a) S 1").is_none());
+        let process = Stat::parse(stat).expect("it is whole");
+        assert_eq!((process.parent, process.processor.as_millis()), (4, 1850));
+        assert!(Stat::parse("17 (a) S 1").is_none());
     }
 
     #[test]
     fn neither_ours_nor_what_ours_started_nor_the_kernel_is_foreign() {
-        let process = |id, parent| Process {
+        let process = |id, parent| Stat {
             id,
             parent,
-            ticks: 1,
+            ..Stat::default()
         };
         let all = [
             process(1, 0),
@@ -159,7 +118,7 @@ mod self_tests {
     #[test]
     fn this_test_is_not_one_of_the_others() {
         let (own, others) = (std::process::id(), Others::than(&[]));
-        let processes = running();
+        let processes = Stat::all();
         assert!(processes.iter().any(|it| it.id == own));
         assert!(foreign(&processes, &others.ours).all(|it| it.id != own));
     }

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-
-/// Ticks a second of the times in `/proc/PID/stat`; the same on every Linux (USER_HZ).
-const TICKS: u64 = 100;
+use processes::Stat;
 
 /// Use of processor and memory by one or more processes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,25 +23,14 @@ impl Usage {
                 std::fs::read_to_string(format!("/proc/{id}/{name}"))
                     .with_context(|| format!("process {id} does not run"))
             };
-            usage.processor += processor(&read("stat")?)
-                .with_context(|| format!("/proc/{id}/stat has another form"))?;
+            usage.processor += Stat::parse(&read("stat")?)
+                .with_context(|| format!("/proc/{id}/stat has another form"))?
+                .processor;
             usage.resident += resident(&read("status")?)
                 .with_context(|| format!("/proc/{id}/status has another form"))?;
         }
         Ok(usage)
     }
-}
-
-/// User and system time, and the same of children that have ended: the 14th to 17th field (proc(5)). The second one may hold
-/// anything up to the last `)`.
-fn processor(stat: &str) -> Option<Duration> {
-    let (_, fields) = stat.rsplit_once(") ")?;
-    let mut ticks = 0_u64;
-    let mut times = fields.split(' ').skip(11);
-    for _ in 0..4 {
-        ticks += times.next()?.parse::<u64>().ok()?;
-    }
-    Some(Duration::from_millis(ticks * 1000 / TICKS))
 }
 
 /// The field `VmRSS`, in kibibytes.
@@ -62,6 +49,7 @@ mod tests {
     #[test]
     fn the_name_of_a_program_does_not_hide_its_time() {
         let stat = "17 (a) b (c) S 1 17 17 0 -1 4194560 9 0 0 0 150 25 10 5 20 0 1 0 5 0 0";
+        let processor = |text| Stat::parse(text).map(|it| it.processor);
         assert_eq!(processor(stat), Some(Duration::from_millis(1900)));
         assert_eq!(processor("17 (a) S 1"), None);
     }

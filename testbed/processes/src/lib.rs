@@ -3,12 +3,14 @@
 
 mod command;
 mod process;
+mod stat;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use command::{find, inside, run, run_while, run_with_input, tail, tail_of};
+pub use command::{find, inside, run, run_while, run_with_input, shown, tail, tail_of};
 pub use process::{Daemon, ProcessRecord, kill_all, kill_tree, spawn};
+pub use stat::{Stat, with_descendants};
 
 /// Why a program did not do what it should.
 #[derive(Debug, thiserror::Error)]

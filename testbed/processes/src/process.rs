@@ -3,7 +3,7 @@
 //! A process id alone may have been given to another process meanwhile; id and start time together name one process, so
 //! nothing is ever signalled that was not started here.
 
-use std::fs::{self, OpenOptions};
+use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Error;
 use crate::command::{shown, tail_of};
+use crate::stat::{Stat, with_descendants};
 
 /// How often the end of a process is looked for.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -76,14 +77,14 @@ impl ProcessRecord {
 
     /// The process that has this id now.
     pub fn of(pid: i32) -> Option<Self> {
-        let start_time = Stat::read(pid)?.start_time;
+        let start_time = Stat::read(pid.cast_unsigned())?.start_time;
         Some(Self { pid, start_time })
     }
 
     /// Whether the process runs (a zombie does not).
     pub fn is_alive(&self) -> bool {
         let _ = waitpid(Pid::from_raw(self.pid), Some(WaitPidFlag::WNOHANG));
-        Stat::read(self.pid)
+        Stat::read(self.pid.cast_unsigned())
             .is_some_and(|stat| stat.start_time == self.start_time && !stat.is_dead())
     }
 
@@ -134,24 +135,9 @@ pub fn kill_all(pids: &[i32], limit: Duration) -> Result<(), Error> {
 
 /// Kills a process and all that it started, directly or not.
 pub fn kill_tree(pid: u32) {
-    let parents: Vec<(i32, i32)> = fs::read_dir("/proc")
-        .into_iter()
-        .flatten()
-        .filter_map(|entry| {
-            let pid = entry.ok()?.file_name().to_str()?.parse().ok()?;
-            Some((pid, Stat::read(pid)?.parent))
-        })
-        .collect();
-    let mut found = vec![pid.cast_signed()];
-    let mut next = 0;
-    while let Some(parent) = found.get(next).copied() {
-        let children = parents.iter().filter(|(_, of)| *of == parent);
-        found.extend(children.map(|(pid, _)| *pid));
-        next += 1;
-    }
-    for pid in found {
+    for pid in with_descendants(&[pid], &Stat::all()) {
         // One that has ended needs no signal.
-        let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+        let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
     }
 }
 
@@ -205,52 +191,9 @@ impl Drop for Daemon {
     }
 }
 
-/// What `/proc/PID/stat` says that matters here.
-struct Stat {
-    state: char,
-    parent: i32,
-    threads: u32,
-    start_time: u64,
-}
-
-impl Stat {
-    fn read(pid: i32) -> Option<Self> {
-        Self::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
-    }
-
-    /// The program's name stands in parentheses and may itself hold spaces and parentheses.
-    fn parse(text: &str) -> Option<Self> {
-        let (_, rest) = text.rsplit_once(')')?;
-        let mut fields = rest.split_ascii_whitespace();
-        Some(Self {
-            state: fields.next()?.chars().next()?,
-            parent: fields.next()?.parse().ok()?,
-            // Fields 20 and 22 of the line; the parent is field 4.
-            threads: fields.nth(15)?.parse().ok()?,
-            start_time: fields.nth(1)?.parse().ok()?,
-        })
-    }
-
-    /// Whether nothing of it is left. The first thread may have ended while others still hold the process's sockets.
-    fn is_dead(&self) -> bool {
-        matches!(self.state, 'Z' | 'X' | 'x') && self.threads <= 1
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_start_time_is_found_behind_a_program_name_with_parentheses() {
-        let line = "7 (a ) b) S 1 7 7 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 4242 9 9 9";
-        let stat = Stat::parse(line).expect("well-formed");
-        assert_eq!((stat.parent, stat.start_time), (1, 4242));
-        assert!(!stat.is_dead());
-        let ended = |threads| Stat::parse(&line.replace(") S", ") Z").replace(" 0 1 0 ", threads));
-        assert!(ended(" 0 1 0 ").expect("well-formed").is_dead());
-        assert!(!ended(" 0 5 0 ").expect("well-formed").is_dead());
-    }
 
     #[test]
     fn a_process_id_that_now_belongs_to_another_process_is_not_signalled() {

@@ -1,0 +1,82 @@
+//! What the kernel says of processes in `/proc/PID/stat` (proc(5)).
+
+use std::fs;
+use std::time::Duration;
+
+/// The unit of times, the same on every Linux (USER_HZ).
+const TICK_MILLISECONDS: u64 = 10;
+
+#[derive(Debug, Default)]
+pub struct Stat {
+    pub id: u32,
+    pub state: char,
+    pub parent: u32,
+    /// Processor time, in user mode and in the kernel, with that of children that have ended.
+    pub processor: Duration,
+    pub threads: u32,
+    /// In clock ticks since the machine started.
+    pub start_time: u64,
+}
+
+impl Stat {
+    /// Of all processes of this machine.
+    pub fn all() -> Vec<Self> {
+        let entries = fs::read_dir("/proc").into_iter().flatten();
+        entries
+            .filter_map(|entry| Self::read(entry.ok()?.file_name().to_str()?.parse().ok()?))
+            .collect()
+    }
+
+    pub(crate) fn read(id: u32) -> Option<Self> {
+        Self::parse(&fs::read_to_string(format!("/proc/{id}/stat")).ok()?)
+    }
+
+    /// The program's name, field 2, stands in parentheses and may itself hold spaces and parentheses.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (id, _) = text.split_once(' ')?;
+        let (_, rest) = text.rsplit_once(')')?;
+        let field = |number: usize| rest.split_ascii_whitespace().nth(number - 3);
+        let times = (14..=17).map(|number| field(number)?.parse::<u64>().ok());
+        Some(Self {
+            id: id.parse().ok()?,
+            state: field(3)?.chars().next()?,
+            parent: field(4)?.parse().ok()?,
+            processor: Duration::from_millis(times.sum::<Option<u64>>()? * TICK_MILLISECONDS),
+            threads: field(20)?.parse().ok()?,
+            start_time: field(22)?.parse().ok()?,
+        })
+    }
+
+    /// Whether nothing of it is left. The first thread may have ended while others still hold the process's sockets.
+    pub(crate) fn is_dead(&self) -> bool {
+        matches!(self.state, 'Z' | 'X' | 'x') && self.threads <= 1
+    }
+}
+
+/// These ids, and those of the `processes` that they started, directly or not; parents first.
+pub fn with_descendants(ids: &[u32], processes: &[Stat]) -> Vec<u32> {
+    let mut found = ids.to_vec();
+    let mut next = 0;
+    while let Some(parent) = found.get(next).copied() {
+        let children = processes.iter().filter(|it| it.parent == parent);
+        found.extend(children.map(|it| it.id));
+        next += 1;
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_start_time_is_found_behind_a_program_name_with_parentheses() {
+        let line = "7 (a ) b) S 1 7 7 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 4242 9 9 9";
+        let stat = Stat::parse(line).expect("well-formed");
+        assert_eq!((stat.parent, stat.start_time), (1, 4242));
+        assert!(!stat.is_dead());
+        let ended = |threads| Stat::parse(&line.replace(") S", ") Z").replace(" 0 1 0 ", threads));
+        assert!(ended(" 0 1 0 ").expect("well-formed").is_dead());
+        assert!(!ended(" 0 5 0 ").expect("well-formed").is_dead());
+    }
+}
