@@ -8,8 +8,9 @@ use std::time::Duration;
 use anyhow::Result;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::proposal::KeyExchangeChoice;
+use testbed::provision::certificates::Authority;
 
-use super::credentials::{self, Authority, Method};
+use super::credentials::{self, Method};
 use super::figures::{milliseconds, per_second};
 use super::fleet::{Fleet, Orders, Registrations};
 use super::process::Usage;
@@ -130,7 +131,7 @@ async fn begin(plan: &Plan, terms: Terms) -> Result<(Servers, Fleet)> {
             (servers, credentials::shared(&keys))
         }
         Method::Certificate => {
-            let authority = Authority::new()?;
+            let authority = Authority::new("getvpn load")?;
             let made = credentials::certificates(&authority, plan.members)?;
             let trust = Trust::Certificates(&authority);
             let servers = Servers::start(plan.servers, &plan.programs, &trust, terms).await?;

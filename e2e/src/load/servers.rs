@@ -19,9 +19,9 @@ use crds::policy::{GroupPolicy, SignatureAlgorithm};
 use processes::Daemon;
 use runtime::tls::TlsFiles;
 use serde_json::json;
-use testbed::provision::certificates::{Authority as TlsAuthority, Subject};
+use testbed::provision::certificates::{Authority, Subject};
 
-use super::credentials::{Authority, member_name};
+use super::credentials::{member_name, subject};
 use super::ports::Ports;
 use super::{GROUP, GROUP_ID};
 
@@ -270,13 +270,13 @@ fn write_all(
     trust: &Trust<'_>,
     ports: &mut Ports,
 ) -> Result<Client> {
-    let tls = TlsAuthority::new("getvpn load administration")?;
+    let tls = Authority::new("getvpn load administration")?;
     write(directory, "tls-ca.pem", tls.certificate())?;
     let sealing_key = hex::encode(runtime::entropy::bytes::<32>());
     write(directory, "sealing.key", &sealing_key)?;
     match trust {
         Trust::PreSharedKeys(keys) => write(directory, "psk.yaml", &key_file(keys))?,
-        Trust::Certificates(authority) => write(directory, "ike-ca.pem", &authority.pem())?,
+        Trust::Certificates(authority) => write(directory, "ike-ca.pem", authority.certificate())?,
     }
     let nat_traversal = ports.take()?;
     let (mut peers, mut listening) = (Vec::new(), Vec::new());
@@ -303,7 +303,11 @@ fn write_all(
             }
             Trust::Certificates(authority) => {
                 let (chain, key) = (format!("ike-{name}.pem"), format!("ike-{name}.key"));
-                authority.write(&identity, &directory.join(&chain), &directory.join(&key))?;
+                authority.issue(
+                    &subject(&identity),
+                    &directory.join(&chain),
+                    &directory.join(&key),
+                )?;
                 authentication.certificate = Some(CertificateFiles {
                     chain_file: chain.into(),
                     key_file: key.into(),
@@ -363,11 +367,10 @@ fn write_all(
     Ok(client.with_timeout(PATIENCE).with_connect_timeout(PATIENCE))
 }
 
-fn issue(tls: &TlsAuthority, directory: &Path, name: &str) -> Result<TlsFiles> {
+fn issue(tls: &Authority, directory: &Path, name: &str) -> Result<TlsFiles> {
     let subject = Subject {
-        common_name: name.to_owned(),
-        dns_names: vec![name.to_owned()],
         addresses: vec![Ipv4Addr::LOCALHOST.into()],
+        ..subject(name)
     };
     let files = TlsFiles {
         certificate: directory.join(format!("tls-{name}.pem")),

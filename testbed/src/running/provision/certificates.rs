@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
+    BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa,
+    Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
 use runtime::tls::TlsFiles;
 use zeroize::Zeroizing;
@@ -15,6 +15,11 @@ use crate::state::write_private;
 
 /// Organization in every subject.
 const ORGANIZATION: &str = "getvpn lab";
+
+const SERVER_AND_CLIENT: &[ExtendedKeyUsagePurpose] = &[
+    ExtendedKeyUsagePurpose::ServerAuth,
+    ExtendedKeyUsagePurpose::ClientAuth,
+];
 
 /// An authority that issues certificates for this lab only.
 pub struct Authority {
@@ -87,7 +92,11 @@ impl Authority {
         files: &TlsFiles,
     ) -> Result<(), LabError> {
         let purposes = [ExtendedKeyUsagePurpose::ClientAuth];
-        self.sign(subject, None, &purposes, &files.certificate, &files.key)
+        write(
+            self.sign(subject, None, &purposes)?,
+            &files.certificate,
+            &files.key,
+        )
     }
 
     /// Issues `NAME.pem` and `NAME.key` in a node's directory, and puts its own certificate beside them as `NAME-ca.pem`.
@@ -110,11 +119,12 @@ impl Authority {
         chain: &Path,
         key: &Path,
     ) -> Result<(), LabError> {
-        let purposes = [
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
-        self.sign(subject, last_day, &purposes, chain, key)
+        write(self.sign(subject, last_day, SERVER_AND_CLIENT)?, chain, key)
+    }
+
+    /// Issues a certificate for a new key, and writes neither.
+    pub fn issue_in_memory(&self, subject: &Subject) -> Result<(Certificate, KeyPair), LabError> {
+        self.sign(subject, None, SERVER_AND_CLIENT)
     }
 
     fn sign(
@@ -122,9 +132,7 @@ impl Authority {
         subject: &Subject,
         last_day: Option<(i32, u8, u8)>,
         purposes: &[ExtendedKeyUsagePurpose],
-        chain: &Path,
-        key: &Path,
-    ) -> Result<(), LabError> {
+    ) -> Result<(Certificate, KeyPair), LabError> {
         let failed = |error: rcgen::Error| provision_error(&subject.common_name, &error);
         let mut parameters = CertificateParams::new(subject.dns_names.clone()).map_err(failed)?;
         let addresses = subject.addresses.iter().copied().map(SanType::IpAddress);
@@ -138,9 +146,17 @@ impl Authority {
         parameters.extended_key_usages = purposes.to_vec();
         let pair = KeyPair::generate().map_err(failed)?;
         let certificate = parameters.signed_by(&pair, &self.issuer).map_err(failed)?;
-        write_private(chain, certificate.pem().as_bytes())?;
-        write_private(key, pair.serialize_pem().as_bytes())
+        Ok((certificate, pair))
     }
+}
+
+fn write(
+    (certificate, pair): (Certificate, KeyPair),
+    chain: &Path,
+    key: &Path,
+) -> Result<(), LabError> {
+    write_private(chain, certificate.pem().as_bytes())?;
+    write_private(key, pair.serialize_pem().as_bytes())
 }
 
 fn authority(common_name: &str) -> Result<CertificateParams, rcgen::Error> {
