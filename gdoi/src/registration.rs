@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use gikev2::wire::Identification;
 
+use crate::phase1::Proposal;
 use crate::wire::{GroupPolicy, KeyDownload};
 
 /// Everything a registration gave us.
@@ -19,6 +20,8 @@ pub struct Registration {
     pub sequence: Option<u32>,
     /// The key server's proven identity.
     pub peer: Identification,
+    /// The algorithms of phase 1, which protected the registration.
+    pub proposal: Proposal,
     /// Our address, which acknowledgements name.
     pub address: IpAddr,
 }

@@ -33,6 +33,7 @@ pub(super) struct Exchanging {
 
 /// What message 6 is read with.
 pub(super) struct Proving {
+    proposal: Proposal,
     keys: Keys,
     exchanged: Exchanged,
     iv: Iv,
@@ -108,6 +109,7 @@ impl Initiator {
                 self.outstanding = None;
                 self.state = State::Established(Box::new(Association {
                     phase1: Phase1::new(proving.keys.protection, last, peer),
+                    proposal: proving.proposal,
                     end: self.end_of_phase1(turn.now),
                     pull: None,
                 }));
@@ -139,7 +141,6 @@ impl Initiator {
         (proposal, traverses): (Proposal, bool),
     ) {
         self.cookies = cookies;
-        self.proposal = Some(proposal);
         let Ok(key_exchange) = KeyExchange::new(proposal.group, turn.entropy) else {
             let error = InitiatorError::Configuration("the random source gives no private value");
             return self.fail(turn, error);
@@ -190,6 +191,7 @@ impl Initiator {
         )?;
         let iv = keys.first_iv(&exchanged);
         let proving = Proving {
+            proposal: exchanging.proposal,
             keys,
             exchanged,
             iv,

@@ -43,8 +43,6 @@ pub struct Initiator {
     /// What an unauthenticated notification claimed. Good for an error message only.
     notified: Option<NotifyType>,
     nat: nat::Found,
-    /// What the key server chose.
-    proposal: Option<Proposal>,
     /// Why the last message 6 proved nothing. Another one may: the first can be forged.
     refused_proof: Option<ProofError>,
     transmits: VecDeque<Transmit>,
@@ -64,6 +62,8 @@ enum State {
 /// Phase 1 after main mode.
 struct Association {
     phase1: Phase1,
+    /// What the key server chose.
+    proposal: Proposal,
     /// When its lifetime is over.
     end: Instant,
     pull: Option<Pull>,
@@ -102,7 +102,6 @@ impl Initiator {
             outstanding: None,
             notified: None,
             nat: nat::Found::default(),
-            proposal: None,
             refused_proof: None,
             transmits: VecDeque::new(),
             events: VecDeque::new(),
@@ -114,11 +113,6 @@ impl Initiator {
     /// Sets [`Config::unix_time`].
     pub fn set_unix_time(&mut self, unix_time: u64) {
         self.config.unix_time = unix_time;
-    }
-
-    /// The algorithms of phase 1, once the key server has chosen.
-    pub fn proposal(&self) -> Option<Proposal> {
-        self.proposal
     }
 
     /// Takes a datagram in. One that is not from our key server, or not authentic, changes nothing.

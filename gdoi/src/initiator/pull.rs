@@ -196,6 +196,7 @@ impl Initiator {
                     keys,
                     sequence,
                     peer: association.phase1.peer.clone(),
+                    proposal: association.proposal,
                     address: self.local.ip().to_canonical(),
                 })))
             })

@@ -190,12 +190,13 @@ fn replay(values: &mut Values, secrets: &Values, datagrams: &[Vec<u8>]) {
         let (_, next) = proof.expect("readable").expect("a right proof");
         last = next;
     }
-    let registration = replay_pull(values, &keys, last, &session[6..10]);
+    let registration = replay_pull(values, proposal, &keys, last, &session[6..10]);
     replay_pushes(&registration, datagrams);
 }
 
 fn replay_pull(
     values: &mut Values,
+    proposal: Proposal,
     keys: &Keys,
     last: Iv,
     pull: &[(Header, &Vec<u8>)],
@@ -229,6 +230,7 @@ fn replay_pull(
                 keys,
                 sequence: Some(payloads.sequence_number().expect("a number")),
                 peer: Identification::address(IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1))),
+                proposal,
                 address: IpAddr::V4(Ipv4Addr::new(10, 99, 0, 11)),
             });
         }

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use gdoi::crypto::{Encoding, HashAlgorithm, SignatureForm, SigningKey};
 use gdoi::initiator::Registration;
+use gdoi::phase1::Proposal;
 use gdoi::push::receiver::{Received, Receiver};
 use gdoi::push::{Kek, PushError, acknowledgement, sender};
 use gdoi::wire::{Chain, End, GroupPolicy, KeyDownload, Payload, PayloadType, Payloads};
@@ -42,6 +43,7 @@ fn registration() -> Registration {
         keys,
         sequence: Some(0),
         peer: Identification::group(1),
+        proposal: Proposal::ALL[0],
         address: [192, 0, 2, 2].into(),
     }
 }

@@ -99,7 +99,7 @@ struct Registered {
     /// Another address of ours, and how many looks in a row found it.
     other_address: Option<(IpAddr, u8)>,
     identity: Identification,
-    proposal: Option<String>,
+    proposal: String,
     at: Instant,
 }
 

@@ -67,10 +67,6 @@ impl Membership {
                 };
                 session.registering = false;
                 let local = session.initiator.local();
-                let proposal = match &session.initiator {
-                    Initiator::Gdoi(initiator) => initiator.proposal(),
-                    Initiator::GIkev2(_) => None,
-                };
                 let kek = registration.policy.kek.iter();
                 let numbers: Vec<u16> = kek.flat_map(|kek| kek.ignored.clone()).collect();
                 if !numbers.is_empty() {
@@ -78,7 +74,7 @@ impl Membership {
                         .push_back(MemberEventKind::AttributesIgnored { numbers });
                 }
                 let gsa = terms::gsa(&registration.policy, registration.keys.sender_ids.as_ref());
-                let registration = Registration::Gdoi(registration, gsa, proposal);
+                let registration = Registration::Gdoi(registration, gsa);
                 self.note_path(now, local);
                 self.handle_registered(now, local, key_server, registration, entropy);
             }

@@ -84,19 +84,15 @@ impl Initiator {
 /// What a key server granted.
 pub(super) enum Registration {
     GIkev2(Box<gikev2::initiator::Registration>),
-    /// With its policy in the terms of G-IKEv2, and what protected it.
-    Gdoi(
-        Box<gdoi::initiator::Registration>,
-        GroupSecurityAssociation,
-        Option<gdoi::phase1::Proposal>,
-    ),
+    /// With its policy in the terms of G-IKEv2.
+    Gdoi(Box<gdoi::initiator::Registration>, GroupSecurityAssociation),
 }
 
 impl Registration {
     pub(super) fn gsa(&self) -> &GroupSecurityAssociation {
         match self {
             Self::GIkev2(it) => &it.gsa,
-            Self::Gdoi(_, gsa, _) => gsa,
+            Self::Gdoi(_, gsa) => gsa,
         }
     }
 
@@ -133,10 +129,10 @@ impl Registration {
         }
     }
 
-    pub(super) fn proposal(&self) -> Option<String> {
+    pub(super) fn proposal(&self) -> String {
         match self {
-            Self::GIkev2(it) => Some(it.proposal.to_string()),
-            Self::Gdoi(.., proposal) => proposal.as_ref().map(proposal_name),
+            Self::GIkev2(it) => it.proposal.to_string(),
+            Self::Gdoi(it, ..) => proposal_name(&it.proposal),
         }
     }
 

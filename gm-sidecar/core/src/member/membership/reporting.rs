@@ -32,7 +32,7 @@ impl Membership {
             key_server: registered.map(|facts| facts.key_server),
             key_server_identity: registered.map(|facts| facts.identity.to_string()),
             proposals: self.settings.offered(),
-            proposal: registered.and_then(|facts| facts.proposal.clone()),
+            proposal: registered.map(|facts| facts.proposal.clone()),
             registered_seconds: registered.map(|facts| since(facts.at)),
             next_registration_seconds: foreseen.into_iter().flatten().min().map(until),
             sends_encrypted: group.direction == Direction::Both,
