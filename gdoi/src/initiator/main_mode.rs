@@ -1,7 +1,7 @@
 //! Main mode at the member (RFC 2409 §5.4): six messages, three of them ours.
 
 use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
-use gikev2::wire::{IdType, Identification, IkeSpi};
+use gikev2::wire::{Identification, IkeSpi};
 
 use super::{Association, Initiator, InitiatorError, State, Turn};
 use crate::crypto::{Iv, KeyExchange};
@@ -244,11 +244,8 @@ impl Initiator {
             let (identity, last) =
                 read_proof(keys, Role::Responder, exchanged, iv, header, message).ok()??;
             // Behind a NAT it says an address that we do not know. The key is that of the one that we do.
-            let address = matches!(
-                identity.id_type,
-                IdType::IPV4_ADDRESS | IdType::IPV6_ADDRESS
-            );
-            return (named(&identity) || (self.nat.peer && address)).then_some((identity, last));
+            let translated = self.nat.peer && identity.is_address();
+            return (named(&identity) || translated).then_some((identity, last));
         };
         let opened = keys.protection.open(header, iv, message)?;
         let payloads = opened.payloads().ok()?;

@@ -54,6 +54,6 @@ pub(crate) fn nonce<'a>(payloads: &Payloads<'a>) -> Result<&'a [u8], WireError> 
 }
 
 /// Whether a peer at `address` may call itself `identity` without more: by that address.
-pub(crate) fn is_address_of(identity: &Identification, address: IpAddr) -> bool {
+pub fn is_address_of(identity: &Identification, address: IpAddr) -> bool {
     *identity == Identification::address(address.to_canonical())
 }

@@ -62,6 +62,11 @@ impl Identification {
         }
     }
 
+    /// Whether it is an address, of either IP version.
+    pub fn is_address(&self) -> bool {
+        matches!(self.id_type, IdType::IPV4_ADDRESS | IdType::IPV6_ADDRESS)
+    }
+
     /// The group number, when the identity has the form made by [`Identification::group`].
     pub fn group_id(&self) -> Option<u32> {
         if self.id_type != IdType::KEY_ID {

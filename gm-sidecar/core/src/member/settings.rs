@@ -8,7 +8,7 @@ use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::proposal::IkeProposal;
 use gikev2::initiator::NatTraversal;
-use gikev2::wire::{IdType, Identification};
+use gikev2::wire::Identification;
 
 use crate::sad::Queues;
 use crate::spd::Selector;
@@ -123,12 +123,8 @@ impl GroupSettings {
             }
             Protocol::Gdoi(names) => {
                 // Behind a NAT it names an address that we do not know. The key was that of the one that we do.
-                let by_address = matches!(
-                    identity.id_type,
-                    IdType::IPV4_ADDRESS | IdType::IPV6_ADDRESS
-                );
-                (by_address && self.gdoi_certificate.is_none())
-                    || *identity == Identification::address(address.ip().to_canonical())
+                (identity.is_address() && self.gdoi_certificate.is_none())
+                    || gdoi::phase1::is_address_of(identity, address.ip())
                     || names.key_servers.contains(identity)
             }
         }
