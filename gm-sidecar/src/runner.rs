@@ -338,7 +338,7 @@ impl Runner {
 
     /// Gives the packet path what the state machine wants.
     fn install_data_plane(&self) {
-        let mut data_plane = self.member.data_plane(None);
+        let mut data_plane = self.member.data_plane();
         if self.ticks_to_leave > 0 {
             for group in &mut data_plane.groups {
                 group.direction = Direction::Both;

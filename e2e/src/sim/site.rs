@@ -141,7 +141,7 @@ impl Site {
 
     /// Puts what the state machine wants in force; the new keys.
     pub(super) fn install(&mut self) -> DataPlane {
-        let plane = self.member.data_plane(None);
+        let plane = self.member.data_plane();
         self.plan = self.member.traffic_plan();
         self.install_plane(&plane);
         plane
@@ -170,7 +170,7 @@ impl Site {
     /// Goes on as a copy of itself from before it sent anything: its counters start again.
     pub(super) fn restore_copy(&mut self) {
         self.registry = Registry::default();
-        let plane = self.member.data_plane(None);
+        let plane = self.member.data_plane();
         self.install_plane(&plane);
     }
 

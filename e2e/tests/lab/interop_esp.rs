@@ -108,7 +108,6 @@ fn member(algorithm: Algorithm, family: Family, encapsulation: Encapsulation) ->
         local_bypass: Vec::new(),
         groups: vec![group],
         associations: vec![Arc::new(association)],
-        link_mtu: None,
     };
     Installed::new(
         &plane,

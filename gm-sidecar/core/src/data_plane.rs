@@ -20,8 +20,6 @@ pub struct DataPlane {
     pub groups: Vec<Group>,
     /// The Data-Security SAs, current and staged, of all groups, in any order.
     pub associations: Vec<Arc<SecurityAssociation>>,
-    /// Octets of the largest outer packet; `None` for the link MTU given at start.
-    pub link_mtu: Option<u16>,
 }
 
 /// Policy of one group.

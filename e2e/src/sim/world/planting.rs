@@ -31,7 +31,7 @@ impl World {
                     Plant::RestoredMember => self.sites[*one].restore_copy(),
                     Plant::StoppedClock => self.sites[*one].stuck_at = Some(self.now),
                     _ => {
-                        let plane = self.sites[*other].member.data_plane(None);
+                        let plane = self.sites[*other].member.data_plane();
                         self.sites[*one].install_plane(&plane);
                         let life = self.sites[*one].life;
                         self.audit.installed(*one, life, &plane)?;

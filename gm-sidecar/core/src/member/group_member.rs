@@ -333,12 +333,9 @@ impl GroupMember {
         }
     }
 
-    /// What the packet path must do with packets. `link_mtu` overrides the interface's, in octets.
-    pub fn data_plane(&self, link_mtu: Option<u16>) -> DataPlane {
-        let mut plane = DataPlane {
-            link_mtu,
-            ..DataPlane::default()
-        };
+    /// What the packet path must do with packets.
+    pub fn data_plane(&self) -> DataPlane {
+        let mut plane = DataPlane::default();
         for (group, membership) in self.memberships.iter().enumerate() {
             let bypass = &membership.settings.bypass;
             plane.local_bypass.extend_from_slice(bypass);

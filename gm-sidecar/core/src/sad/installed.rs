@@ -6,10 +6,8 @@ use std::time::Instant;
 
 use super::{Registry, SaCounters, SenderCounter, WindowOwner};
 use crate::data_plane::{AntiReplay, DataPlane, Direction, Pseudotime, SecurityAssociation};
-use crate::esp::Encapsulation;
 use crate::esp::iv::IvFormat;
-use crate::esp::{AeadProvider, Layout, PacketAead};
-use crate::esp::{Numbers, SenderId, Spi};
+use crate::esp::{AeadProvider, Encapsulation, Layout, Numbers, PacketAead, SenderId, Spi};
 use crate::ip::Family;
 use crate::ip::flow::Flow;
 use crate::spd::{AccessList, Verdict};
@@ -192,8 +190,7 @@ impl Installed {
         }
     }
 
-    /// Compiles `plane`. `generation` is larger than that of any data plane before;
-    /// `link_mtu` holds where the plane does not say.
+    /// Compiles `plane`. `generation` is larger than that of any data plane before.
     pub fn new(
         plane: &DataPlane,
         generation: u64,
@@ -241,17 +238,11 @@ impl Installed {
                 std::cmp::Reverse(by_spi.get(at).map(|sa| sa.activate_at)),
             )
         });
-        let link_mtu = plane.link_mtu.unwrap_or(link_mtu);
         let inner_mtu = by_spi
             .iter()
-            .map(|sa| {
-                sa.layout()
-                    .largest_inner(usize::from(link_mtu), sa.family, sa.encapsulation)
-            })
+            .map(|sa| largest_inner(link_mtu, sa.layout(), sa.family, sa.encapsulation))
             .min()
-            .map_or(smallest_inner_mtu(link_mtu), |inner| {
-                u16::try_from(inner).unwrap_or(u16::MAX)
-            });
+            .unwrap_or(smallest_inner_mtu(link_mtu));
         Ok(Self {
             generation,
             access_list: AccessList::new(
@@ -397,10 +388,11 @@ impl Installed {
 
 /// What fits whatever the policy turns out to be: IPv6, UDP, pseudotime.
 fn smallest_inner_mtu(link_mtu: u16) -> u16 {
-    let inner = Layout { delay_header: true }.largest_inner(
-        usize::from(link_mtu),
-        Family::V6,
-        Encapsulation::Udp,
-    );
+    let layout = Layout { delay_header: true };
+    largest_inner(link_mtu, layout, Family::V6, Encapsulation::Udp)
+}
+
+fn largest_inner(link_mtu: u16, layout: Layout, family: Family, form: Encapsulation) -> u16 {
+    let inner = layout.largest_inner(link_mtu.into(), family, form);
     u16::try_from(inner).unwrap_or(u16::MAX)
 }

@@ -52,7 +52,7 @@ fn a_registration_brings_rules_keys_a_sender_id_and_the_address_of_rekeys() {
             .contains(&"AES256CBC-SHA256-MODP2048".to_owned())
     );
     assert!(!world.member.is_closed() && world.protects(FIRST) && !world.protects(OTHER));
-    let sa = &world.member.data_plane(None).associations[0];
+    let sa = &world.member.data_plane().associations[0];
     assert_eq!(
         (sa.spi.0, sa.encapsulation),
         (TEK.0, esp::Encapsulation::Raw)

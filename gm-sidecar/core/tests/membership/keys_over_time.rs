@@ -18,7 +18,7 @@ fn seconds(count: u64) -> Duration {
 }
 
 fn sa(world: &World, spi: u32) -> Arc<SecurityAssociation> {
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     let found = plane.associations.into_iter().find(|sa| sa.spi.0 == spi);
     found.unwrap_or_else(|| panic!("SA {spi:#x} is not there"))
 }

@@ -12,7 +12,7 @@ const MILLISECONDS: Duration = Duration::from_millis(100);
 
 /// SPIs of the keys that the member may send with now.
 fn sends_with(world: &World) -> Vec<u32> {
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     let active = plane.associations.iter().filter(|sa| {
         sa.activate_at <= world.now && world.now < sa.stop_sending_at && !sa.sender_ids.is_empty()
     });

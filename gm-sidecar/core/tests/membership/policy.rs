@@ -58,7 +58,7 @@ fn local_bypass_comes_first_then_each_groups_list_in_order() {
             (Origin::Group(8), BOTH),
         ]
     );
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     assert_eq!(plane.local_bypass.len(), 1);
     assert_eq!(plane.groups.len(), 2);
     let groups: Vec<usize> = plane.associations.iter().map(|sa| sa.group).collect();
@@ -155,7 +155,7 @@ fn directions_follow_the_group_unless_the_member_overrides_them() {
         world.groups[0].direction = group;
         world.run_until_registered();
         assert_eq!(
-            world.member.data_plane(None).groups[0].direction,
+            world.member.data_plane().groups[0].direction,
             sends,
             "{member:?}"
         );
@@ -215,7 +215,7 @@ fn a_flow_goes_on_in_clear_until_the_first_key_of_its_new_association_is_used() 
     let group = Origin::Group(7);
     world.run_for(seconds(3));
     assert_eq!(treatments(&world), [(group, BOTH)]);
-    assert_eq!(world.member.data_plane(None).groups[0].rules.len(), 1);
+    assert_eq!(world.member.data_plane().groups[0].rules.len(), 1);
     let plan = world.member.traffic_plan();
     assert_eq!(plan.protected().count(), 2, "others may be ahead");
     world.member.take_changed();
@@ -255,7 +255,7 @@ fn the_old_key_protects_until_the_one_of_a_changed_association_is_active() {
     };
     let datagrams = group.rekey(now, &[0x2000], &extra);
     world.deliver_rekey(&datagrams);
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     assert_eq!(
         plane.groups[0].rules[0].action,
         Action::Protect { association: 2 }
@@ -281,7 +281,7 @@ fn who_registers_during_a_change_goes_on_with_the_old_key_until_the_new_one_is_u
     group.access_list.entries[0].action = AccessAction::Permit { association: 2 };
     world.member.memberships_mut()[0].register_again(now, false);
     world.run_until_registered();
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     let [old, new] = &plane.associations[..] else {
         panic!("two SAs");
     };
@@ -309,7 +309,7 @@ fn a_key_of_the_epoch_before_is_sealed_with_the_sender_id_that_was_ours_in_it() 
     world.member.memberships_mut()[0].register_again(now, false);
     world.run_until_registered();
     let sealing = |world: &World| -> Vec<_> {
-        let plane = world.member.data_plane(None);
+        let plane = world.member.data_plane();
         let sas = plane.associations.iter();
         sas.map(|sa| (sa.spi.0, sa.sender_id_bits, sa.sender_ids.clone()))
             .collect()
@@ -339,7 +339,7 @@ fn a_member_whose_clock_was_fast_changes_its_list_with_the_others() {
     group.add_tek(0x2000, now + seconds(1000), seconds(3600));
     let datagrams = group.rekey(now, &[0x2000], &Extra::default());
     world.deliver_rekey(&datagrams);
-    let first = |world: &World| world.member.data_plane(None).groups[0].rules[0].action;
+    let first = |world: &World| world.member.data_plane().groups[0].rules[0].action;
     world.run_for(seconds(4));
     assert_eq!(first(&world), Action::Protect { association: 1 });
     world.run_for(Duration::from_millis(1_500));

@@ -196,7 +196,7 @@ fn each_security_association_has_its_own_protection_against_replays() {
     assert_eq!(shown, [(1, Some(5_000)), (2, None)]);
     let listed: Vec<_> = world
         .member
-        .data_plane(None)
+        .data_plane()
         .associations
         .iter()
         .map(|key| (key.association, key.anti_replay))

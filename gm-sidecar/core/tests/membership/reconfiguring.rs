@@ -69,7 +69,7 @@ fn lists_and_directions_apply_at_once_and_nobody_registers() {
     let plan = world.member.traffic_plan();
     assert_eq!(plan.entries[0].selector, flow());
     assert_eq!(plan.allow_clear, [flow()]);
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     assert_eq!(plane.local_bypass, [flow()]);
     assert_eq!(plane.groups[0].direction, Direction::ReceiveOnly);
     assert_eq!(world.spis(), [0x1700], "the key is still there");
@@ -256,7 +256,7 @@ fn a_group_not_named_any_more_is_left_with_its_keys() {
     assert_eq!(result.removed, [7]);
     assert!(world.member.take_changed());
     assert_eq!(world.spis(), [0x1800]);
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     assert_eq!(plane.associations[0].group, 0, "groups are counted again");
     let plan = world.member.traffic_plan();
     let origins: Vec<_> = plan.entries.iter().map(|entry| entry.origin).collect();

@@ -174,7 +174,7 @@ fn every_registration_brings_a_new_sender_id() {
     world.member.memberships_mut()[0].handle_sender_id_exhausted(world.now, &[Spi(0x1700)]);
     world.run_until_registered();
     assert_eq!(world.status().sender_id, Some(1));
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     assert!(
         plane
             .associations

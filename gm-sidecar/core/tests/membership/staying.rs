@@ -29,7 +29,7 @@ fn the_sender_id_stays_in_force_over_rekeys() {
         let datagrams = world.groups[0].rekey(world.now, &[spi], &Extra::default());
         world.deliver_rekey(&datagrams);
         world.run_for(seconds(5));
-        let plane = world.member.data_plane(None);
+        let plane = world.member.data_plane();
         let sa = plane.associations.iter().find(|sa| sa.spi.0 == spi);
         assert_eq!(sa.expect("the new SA").sender_ids, [SenderId(0)]);
     }

@@ -37,7 +37,7 @@ fn add_key_for(world: &mut World, spi: u32, network: [u8; 4]) {
 
 /// What each key protects, by the rule that names its association.
 fn protected_by_keys(world: &World) -> Vec<(u32, String)> {
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     let flows = |association| {
         let mut rules = plane.groups[0].rules.iter();
         rules.find(|rule| rule.action == Action::Protect { association })
@@ -123,7 +123,7 @@ fn esp_is_an_ip_protocol_of_its_own_unless_a_private_attribute_says_udp() {
         let mut world = World::new(1);
         world.groups[0].foreign = foreign;
         world.run_until_registered();
-        let plane = world.member.data_plane(None);
+        let plane = world.member.data_plane();
         assert_eq!(plane.associations[0].encapsulation, expected);
     }
 }
@@ -191,7 +191,7 @@ fn sequence_numbers_count_where_an_sa_has_a_single_sender() {
     world.groups[0].add_tek(0x1800, now, seconds(3600));
     world.groups[0].teks[1].numbers = SequenceNumbersId::SEQUENTIAL_32;
     world.run_until_registered();
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     let sas = plane.associations.iter();
     let counted: Vec<_> = sas
         .map(|sa| (sa.spi.0, sa.key.numbers(), sa.anti_replay))
@@ -224,7 +224,7 @@ fn delays_that_a_message_does_not_state_are_none() {
     group.add_tek(0x2000, now, seconds(3600));
     let datagrams = group.rekey(now, &[0x2000], &Extra::default());
     world.deliver_rekey(&datagrams);
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     let new = plane.associations.iter().find(|sa| sa.spi.0 == 0x2000);
     assert!(new.expect("the new SA").activate_at <= now);
 }
@@ -235,7 +235,7 @@ fn keys_without_a_lifetime_are_used_until_the_key_server_deletes_them() {
     let group = &mut world.groups[0];
     (group.foreign, group.rekeys) = (true, false);
     world.run_until_registered();
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     let a_month = seconds(30 * 24 * 3600);
     assert!(plane.associations[0].stop_sending_at > world.now + a_month);
     world.rekey_inband(&InbandRekey::Deletes(vec![Delete::all_data()]));

@@ -47,7 +47,7 @@ fn nearly_used(world: &World) -> Vec<bool> {
 }
 
 fn times(world: &World, spi: u32) -> (Instant, Instant, Instant) {
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     let sa = plane.associations.iter().find(|sa| sa.spi.0 == spi);
     let sa = sa.expect("the SA is there");
     (sa.activate_at, sa.stop_sending_at, sa.delete_at)
@@ -102,7 +102,7 @@ fn without_a_staged_tek_the_key_server_is_told_and_the_limit_stays() {
     observe(&mut world, 930, 930_000);
     assert_eq!(nearly_used(&world), [false]);
     assert_eq!(world.used, [vec![], vec![USED]]);
-    let plane = world.member.data_plane(None);
+    let plane = world.member.data_plane();
     assert_eq!(plane.associations[0].volume, Some(1_024_000));
 }
 

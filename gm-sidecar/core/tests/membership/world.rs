@@ -254,7 +254,7 @@ impl World {
 
     /// SPIs that the packet path holds.
     pub(crate) fn spis(&self) -> Vec<u32> {
-        let plane = self.member.data_plane(None);
+        let plane = self.member.data_plane();
         plane.associations.iter().map(|sa| sa.spi.0).collect()
     }
 

@@ -114,7 +114,7 @@ fn ipv6_packets_of_the_least_size_every_link_carries_always_pass() {
 fn a_narrow_link_leaves_the_device_large_enough_for_ipv6() {
     assert_eq!(Installed::empty(1280).inner_mtu(), 1280);
     let mut member = member();
-    member.plane.link_mtu = Some(1300);
+    member.link_mtu = 1300;
     member.install();
     assert_eq!(member.installed.inner_mtu(), 1280);
     let packet = Plan {

@@ -52,6 +52,7 @@ impl Wire {
 
 pub(crate) struct Member {
     pub(crate) plane: DataPlane,
+    pub(crate) link_mtu: u16,
     pub(crate) registry: Registry,
     pub(crate) installed: Installed,
     pub(crate) outbound: Outbound,
@@ -142,6 +143,7 @@ impl Member {
             drops,
             wire: Wire::default(),
             now,
+            link_mtu: LINK_MTU,
             generation: 0,
         };
         member.install();
@@ -154,7 +156,7 @@ impl Member {
         self.installed = Installed::new(
             &self.plane,
             self.generation,
-            LINK_MTU,
+            self.link_mtu,
             &mut self.registry,
             &RustCrypto,
         )

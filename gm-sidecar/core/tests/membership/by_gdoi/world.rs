@@ -107,7 +107,7 @@ impl World {
 
     /// SPIs that the packet path seals with now.
     pub(super) fn sealing(&self) -> Vec<u32> {
-        let all = self.member.data_plane(None).associations.into_iter();
+        let all = self.member.data_plane().associations.into_iter();
         all.filter(|sa| (sa.activate_at..sa.stop_sending_at).contains(&self.now))
             .map(|sa| sa.spi.0)
             .collect()
