@@ -126,10 +126,10 @@ pub(crate) fn count_packets(keys: &mut [TrafficKeyReport], statistics: &[SaStati
     for used in statistics.iter().rev() {
         let spi = used.spi.to_string();
         for key in keys.iter_mut().filter(|key| key.spi == spi) {
-            key.sent_packets = used.sent_packets;
-            key.sent_octets = used.sent_octets;
-            key.received_packets = used.received_packets;
-            key.received_octets = used.received_octets;
+            key.sent_packets = used.totals.sent_packets;
+            key.sent_octets = used.totals.sent_octets;
+            key.received_packets = used.totals.received_packets;
+            key.received_octets = used.totals.received_octets;
         }
     }
 }

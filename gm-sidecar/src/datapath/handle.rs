@@ -10,7 +10,7 @@ use gm_core::esp::Encapsulation;
 use gm_core::esp::{SenderId, Spi};
 use gm_core::offenders::Offender;
 pub use gm_core::sad::InstallError;
-use gm_core::sad::{Installed, Queues, Registry, WindowUsage};
+use gm_core::sad::{Installed, Queues, Registry, Totals, WindowUsage};
 use gm_core::{DataPlane, DropReason};
 use tokio::sync::mpsc;
 
@@ -20,7 +20,7 @@ use super::files::Files;
 use super::path_reports::PathReports;
 use super::receiving::Receiver;
 use super::sending::Sender;
-use super::shared::{MulticastCopies, Shared, Totals};
+use super::shared::{MulticastCopies, Shared};
 use super::sockets::Sockets;
 use super::{Config, StartError, link_local, sys};
 
@@ -97,14 +97,7 @@ pub struct CountersSnapshot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SaStatistics {
     pub spi: Spi,
-    /// Packets sealed with it.
-    pub sent_packets: u64,
-    /// Inner octets sealed with it.
-    pub sent_octets: u64,
-    /// Packets opened with it.
-    pub received_packets: u64,
-    /// Inner octets opened with it.
-    pub received_octets: u64,
+    pub totals: Totals,
     /// IVs left to our Sender-ID; `None` when we do not seal with it.
     pub counter_left: Option<u64>,
 }
@@ -336,10 +329,7 @@ impl Handle {
             .iter()
             .map(|sa| SaStatistics {
                 spi: sa.spi,
-                sent_packets: sa.counters.sent_packets.load(Ordering::Relaxed),
-                sent_octets: sa.counters.sent_octets.load(Ordering::Relaxed),
-                received_packets: sa.counters.received_packets.load(Ordering::Relaxed),
-                received_octets: sa.counters.received_octets.load(Ordering::Relaxed),
+                totals: sa.counters.read(),
                 counter_left: sa.senders.iter().map(|(_, counter)| counter.left()).min(),
             })
             .collect()

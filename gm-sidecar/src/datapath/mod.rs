@@ -30,10 +30,11 @@ pub use handle::{
     CountersSnapshot, Handle, IkeDatagram, IkeSender, InstallError, SaStatistics, SenderStatistics,
     UnknownSpi,
 };
-pub use shared::{MulticastCopies, Totals};
+pub use shared::MulticastCopies;
 pub(crate) use sys::{join_source, send_ike};
 
 pub use gm_core::DataPlane;
+pub use gm_core::sad::Totals;
 
 /// Opens the device and the sockets in the calling thread's network namespace and starts the
 /// packet threads there.

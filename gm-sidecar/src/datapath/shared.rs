@@ -2,60 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwap;
 use gm_core::drop_reason::DropCounters;
 use gm_core::offenders::{Offender, Offenders};
-use gm_core::sad::{Installed, PathReport, Queues, ReplayWindows};
+use gm_core::sad::{Installed, PathReport, Queues, ReplayWindows, Totals, TrafficCounters};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 
 /// Reports of routers that wait for a thread at most.
 const MOST_REPORTS: usize = 64;
-
-/// Counters of one queue since start; written by its own threads, once per batch of packets.
-#[derive(Debug, Default)]
-pub(super) struct Tally {
-    sent_packets: AtomicU64,
-    sent_octets: AtomicU64,
-    received_packets: AtomicU64,
-    received_octets: AtomicU64,
-}
-
-impl Tally {
-    pub(super) fn add_sent(&self, packets: u64, octets: u64) {
-        self.sent_packets.fetch_add(packets, Ordering::Relaxed);
-        self.sent_octets.fetch_add(octets, Ordering::Relaxed);
-    }
-
-    pub(super) fn add_received(&self, packets: u64, octets: u64) {
-        self.received_packets.fetch_add(packets, Ordering::Relaxed);
-        self.received_octets.fetch_add(octets, Ordering::Relaxed);
-    }
-
-    pub(super) fn read(&self) -> Totals {
-        Totals {
-            sent_packets: self.sent_packets.load(Ordering::Relaxed),
-            sent_octets: self.sent_octets.load(Ordering::Relaxed),
-            received_packets: self.received_packets.load(Ordering::Relaxed),
-            received_octets: self.received_octets.load(Ordering::Relaxed),
-        }
-    }
-}
-
-/// What was carried since start.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Totals {
-    /// Packets sealed and given to the kernel.
-    pub sent_packets: u64,
-    /// Octets of the inner packets among them.
-    pub sent_octets: u64,
-    /// Packets opened and given to the TUN.
-    pub received_packets: u64,
-    /// Octets of the inner packets among them.
-    pub received_octets: u64,
-}
 
 /// Where copies of multicast packets go in networks that carry no multicast: receivers by the number of their group. A
 /// group that is not named sends multicast as multicast.
@@ -82,7 +39,8 @@ pub(super) struct Shared {
 
 /// What belongs to one queue.
 struct Queue {
-    totals: Tally,
+    /// Written by its own threads, once per batch of packets: what they gave to the kernel and to the TUN.
+    totals: TrafficCounters,
     paths: Mailbox,
     offenders: Mutex<Offenders>,
     wake: [EventFd; 2],
@@ -92,7 +50,7 @@ impl Queue {
     fn new() -> nix::Result<Self> {
         let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
         Ok(Self {
-            totals: Tally::default(),
+            totals: TrafficCounters::default(),
             paths: Mailbox::default(),
             offenders: Mutex::default(),
             wake: [
@@ -139,7 +97,7 @@ impl Shared {
     }
 
     /// The counters of a queue.
-    pub(super) fn totals(&self, queue: usize) -> &Tally {
+    pub(super) fn totals(&self, queue: usize) -> &TrafficCounters {
         &self.queues[queue].totals
     }
 

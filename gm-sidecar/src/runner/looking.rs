@@ -175,8 +175,8 @@ impl Runner {
             .iter()
             .map(|used| {
                 let sealed = Sealed {
-                    packets: used.sent_packets,
-                    octets: used.sent_octets,
+                    packets: used.totals.sent_packets,
+                    octets: used.totals.sent_octets,
                 };
                 (used.spi, sealed)
             })

@@ -40,8 +40,8 @@ fn all_traffic_of_both_versions_is_esp_in_udp_on_the_cable() {
         wait_until("the counters to agree", || {
             let totals = end.handle.counters().totals;
             let sas = end.handle.sa_statistics();
-            let sent: u64 = sas.iter().map(|sa| sa.sent_packets).sum();
-            let received: u64 = sas.iter().map(|sa| sa.received_packets).sum();
+            let sent: u64 = sas.iter().map(|sa| sa.totals.sent_packets).sum();
+            let received: u64 = sas.iter().map(|sa| sa.totals.received_packets).sum();
             let traffic = sent > 0 && received > 0;
             traffic && (sent, received) == (totals.sent_packets, totals.received_packets)
         });

@@ -54,19 +54,16 @@ impl SenderCounter {
     }
 }
 
-/// What passed under one key.
+/// Counts the [`Totals`] of one key or one queue.
 #[derive(Debug, Default)]
-pub struct SaCounters {
-    pub sent_packets: AtomicU64,
-    /// Octets of their inner packets.
-    pub sent_octets: AtomicU64,
-    /// Packets opened and accepted.
-    pub received_packets: AtomicU64,
-    /// Octets of their inner packets.
-    pub received_octets: AtomicU64,
+pub struct TrafficCounters {
+    sent_packets: AtomicU64,
+    pub(super) sent_octets: AtomicU64,
+    received_packets: AtomicU64,
+    received_octets: AtomicU64,
 }
 
-impl SaCounters {
+impl TrafficCounters {
     pub fn add_sent(&self, packets: u64, octets: u64) {
         self.sent_packets.fetch_add(packets, Ordering::Relaxed);
         self.sent_octets.fetch_add(octets, Ordering::Relaxed);
@@ -76,6 +73,28 @@ impl SaCounters {
         self.received_packets.fetch_add(packets, Ordering::Relaxed);
         self.received_octets.fetch_add(octets, Ordering::Relaxed);
     }
+
+    pub fn read(&self) -> Totals {
+        Totals {
+            sent_packets: self.sent_packets.load(Ordering::Relaxed),
+            sent_octets: self.sent_octets.load(Ordering::Relaxed),
+            received_packets: self.received_packets.load(Ordering::Relaxed),
+            received_octets: self.received_octets.load(Ordering::Relaxed),
+        }
+    }
+}
+
+/// What was carried under one key, or by one queue since start.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Totals {
+    /// Packets sealed.
+    pub sent_packets: u64,
+    /// Octets of the inner packets among them.
+    pub sent_octets: u64,
+    /// Packets opened and accepted.
+    pub received_packets: u64,
+    /// Octets of the inner packets among them.
+    pub received_octets: u64,
 }
 
 /// Every counter this process ever handed out. It only grows: by a few dozen octets for each key.
@@ -84,7 +103,7 @@ pub struct Registry {
     senders: BTreeMap<(KeyFingerprint, SenderId), Arc<SenderCounter>>,
     /// Of keys whose sequence numbers count up whatever the Sender-ID is.
     sequences: BTreeMap<KeyFingerprint, Arc<SenderCounter>>,
-    totals: BTreeMap<KeyFingerprint, Arc<SaCounters>>,
+    totals: BTreeMap<KeyFingerprint, Arc<TrafficCounters>>,
 }
 
 impl Registry {
@@ -112,7 +131,7 @@ impl Registry {
             .clone()
     }
 
-    pub fn totals(&mut self, key: KeyFingerprint) -> Arc<SaCounters> {
+    pub fn totals(&mut self, key: KeyFingerprint) -> Arc<TrafficCounters> {
         self.totals.entry(key).or_default().clone()
     }
 }

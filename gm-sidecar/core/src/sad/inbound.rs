@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::suspect::{Opening, Suspect};
-use super::{Installed, InstalledSa, Queues, ReplayWindows, SaCounters};
+use super::{Installed, InstalledSa, Queues, ReplayWindows, TrafficCounters};
 use crate::drop_reason::DropReason;
 use crate::esp::Encapsulation;
 use crate::esp::delay;
@@ -63,7 +63,7 @@ pub struct Inbound {
 
 /// What was accepted of one SA since its counters were last told.
 struct Tally {
-    counters: Arc<SaCounters>,
+    counters: Arc<TrafficCounters>,
     packets: u64,
     octets: u64,
 }

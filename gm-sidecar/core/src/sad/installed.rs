@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use super::{Registry, SaCounters, SenderCounter, WindowOwner};
+use super::{Registry, SenderCounter, TrafficCounters, WindowOwner};
 use crate::data_plane::{AntiReplay, DataPlane, Direction, Pseudotime, SecurityAssociation};
 use crate::esp::iv::IvFormat;
 use crate::esp::{AeadProvider, Encapsulation, Layout, Numbers, PacketAead, SenderId, Spi};
@@ -58,7 +58,7 @@ pub struct InstalledSa {
     pub aead: Box<dyn PacketAead>,
     /// Our Sender-IDs and their counters; none when we do not seal with it. [`Self::sender`] says whose is which.
     pub senders: Vec<(SenderId, Arc<SenderCounter>)>,
-    pub counters: Arc<SaCounters>,
+    pub counters: Arc<TrafficCounters>,
     pub anti_replay: AntiReplay,
     /// How packets are numbered.
     pub numbers: Numbers,

@@ -21,7 +21,7 @@ mod suspect;
 mod windows;
 
 pub use burst::MOST_SEGMENTS;
-pub use counter::{Exhausted, Registry, SaCounters, SenderCounter};
+pub use counter::{Exhausted, Registry, SenderCounter, Totals, TrafficCounters};
 pub use inbound::{Inbound, Outer, Refused};
 pub use installed::{InstallError, Installed, InstalledSa};
 pub use outbound::{Outbound, Outcome};
