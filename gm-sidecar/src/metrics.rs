@@ -4,7 +4,7 @@
 //! lists: groups of the configuration, drop reasons, phases.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use gikev2::rekey::RekeyError;
 use gm_core::drop_reason::DropReason;
@@ -17,7 +17,7 @@ use prometheus_client::registry::Registry;
 use runtime::message::Counts;
 
 use crate::control::report::{GroupReport, PacketReport, Report};
-use crate::messages;
+use crate::{lock, messages};
 
 /// The report that scrapes read.
 #[derive(Clone, Debug, Default)]
@@ -25,14 +25,11 @@ pub struct LatestReport(Arc<Mutex<Report>>);
 
 impl LatestReport {
     pub fn set(&self, report: Report) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = report;
+        *lock(&self.0) = report;
     }
 
     pub fn get(&self) -> Report {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        lock(&self.0).clone()
     }
 }
 

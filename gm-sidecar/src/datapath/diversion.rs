@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, Once, PoisonError};
+use std::sync::{Arc, Mutex, Once};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use gm_core::ip::header::Header;
 
 use super::sockets::Sockets;
 use crate::guard::{GuardError, TableFamily, diversion_mark, nft, remove_table, without};
+use crate::lock;
 
 /// Octets of the longest packet that is taken past the stack.
 pub(super) const LONGEST: usize = 2047;
@@ -131,7 +132,7 @@ impl Diversion {
         if self.rules.interfaces.is_empty() {
             return;
         }
-        let mut worker = self.worker.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut worker = lock(&self.worker);
         if worker.is_none() {
             let (flows, waiting) = sync_channel(WAITING);
             let (rules, sockets) = (self.rules.clone(), self.sockets.clone());
@@ -150,11 +151,7 @@ impl Diversion {
 
     /// Takes the rules away, and returns when they are gone.
     pub(super) fn end(&self) {
-        let worker = self
-            .worker
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let worker = lock(&self.worker).take();
         if let Some(Worker { flows, thread }) = worker {
             drop(flows);
             let _ = thread.join();

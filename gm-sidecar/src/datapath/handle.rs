@@ -2,12 +2,11 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, RawFd};
-use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicU8, AtomicU16, Ordering};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-use gm_core::esp::Encapsulation;
-use gm_core::esp::{SenderId, Spi};
+use gm_core::esp::{Encapsulation, SenderId, Spi};
 use gm_core::offenders::Offender;
 pub use gm_core::sad::InstallError;
 use gm_core::sad::{Installed, Queues, Registry, Totals, WindowUsage};
@@ -23,6 +22,7 @@ use super::sending::Sender;
 use super::shared::{MulticastCopies, Shared};
 use super::sockets::Sockets;
 use super::{Config, StartError, link_local, sys};
+use crate::lock;
 
 /// Replay windows kept at most, of [`gm_core::sad::ReplayTable::OCTETS`] each.
 const MOST_SENDERS: usize = 65_536;
@@ -39,7 +39,6 @@ pub struct Handle {
     shared: Arc<Shared>,
     provider: Provider,
     registry: Mutex<Registry>,
-    generation: AtomicU64,
     threads: Vec<JoinHandle<()>>,
     files: Files,
     queues: Queues,
@@ -50,7 +49,7 @@ pub struct Handle {
     link_mtu: u16,
     unknown_spi: Mutex<Option<mpsc::Receiver<UnknownSpi>>>,
     ike: Mutex<Option<mpsc::Receiver<IkeDatagram>>>,
-    diversion: Option<Arc<Diversion>>,
+    diversion: Arc<Diversion>,
 }
 
 /// ESP arrived with an SPI that no installed SA has: perhaps a rekey was missed. Unauthenticated,
@@ -129,17 +128,20 @@ impl Handle {
             "packet cipher selected"
         );
         let nothing = Installed::empty(config.link_mtu);
-        let thread_error = |what| move |source: std::io::Error| StartError::Thread { what, source };
-        let shared = Shared::new(nothing, MOST_SENDERS, config.queues)
-            .map_err(|error| thread_error("sending")(error.into()))?;
+        let shared = Shared::new(nothing, MOST_SENDERS, config.queues);
+        let shared = shared.map_err(|error| StartError::Thread {
+            what: "sending",
+            source: error.into(),
+        })?;
         let shared = Arc::new(shared);
         let (unknown_sender, unknown_receiver) = mpsc::channel(16);
         let (ike_sender, ike_receiver) = mpsc::channel(IKE_QUEUE);
+        let interfaces = if config.raw { &*config.interfaces } else { &[] };
+        let diversion = Diversion::new(&config.member, interfaces, config.mark, sockets.clone());
         let mut handle = Self {
             shared: Arc::clone(&shared),
             provider,
             registry: Mutex::new(Registry::default()),
-            generation: AtomicU64::new(0),
             threads: Vec::new(),
             files,
             queues: config.queues,
@@ -150,21 +152,16 @@ impl Handle {
             link_mtu: config.link_mtu,
             unknown_spi: Mutex::new(Some(unknown_receiver)),
             ike: Mutex::new(Some(ike_receiver)),
-            diversion: None,
+            diversion: Arc::new(diversion),
         };
         if config.forwards {
             match PathReports::open(shared.clone()) {
                 Ok(reports) => {
-                    let reading = spawn("getvpn-paths".to_owned(), move || reports.run());
-                    let reading = reading.map_err(thread_error("path report"))?;
-                    handle.threads.push(reading);
+                    handle.spawn("getvpn-paths", "path report", move || reports.run())?
                 }
                 Err(error) => tracing::debug!(%error, "cannot read path MTU reports of routers"),
             }
         }
-        let interfaces = if config.raw { &*config.interfaces } else { &[] };
-        let diversion = Diversion::new(&config.member, interfaces, config.mark, sockets.clone());
-        let diversion = Arc::clone(handle.diversion.insert(Arc::new(diversion)));
         for (queue, (tun, sockets)) in tuns.into_iter().zip(sockets).enumerate() {
             let receiver = Receiver {
                 shared: Arc::clone(&shared),
@@ -174,7 +171,7 @@ impl Handle {
                 sockets: Arc::clone(&sockets),
                 unknown_spi: unknown_sender.clone(),
                 ike: ike_sender.clone(),
-                diversion: Arc::clone(&diversion),
+                diversion: Arc::clone(&handle.diversion),
             };
             let sender = Sender {
                 shared: Arc::clone(&shared),
@@ -188,16 +185,23 @@ impl Handle {
                 0 => format!("getvpn-{side}"),
                 _ => format!("getvpn-{side}-{queue}"),
             };
-            let sending = spawn(name("out"), move || sender.run());
-            handle
-                .threads
-                .push(sending.map_err(thread_error("sending"))?);
-            let receiving = spawn(name("in"), move || receiver.run());
-            handle
-                .threads
-                .push(receiving.map_err(thread_error("receiving"))?);
+            handle.spawn(&name("out"), "sending", move || sender.run())?;
+            handle.spawn(&name("in"), "receiving", move || receiver.run())?;
         }
         Ok(handle)
+    }
+
+    /// Starts a thread that is joined on drop; errors call it `what`.
+    fn spawn(
+        &mut self,
+        name: &str,
+        what: &'static str,
+        run: impl FnOnce() + Send + 'static,
+    ) -> Result<(), StartError> {
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(run);
+        let thread = thread.map_err(|source| StartError::Thread { what, source })?;
+        self.threads.push(thread);
+        Ok(())
     }
 
     /// Sets up a device and sockets that are new.
@@ -236,14 +240,12 @@ impl Handle {
     /// Fails when it contradicts itself; the one installed before stays in force.
     pub fn install(&self, data_plane: DataPlane) -> Result<(), InstallError> {
         let mut associations = data_plane.associations.iter();
-        if let Some(diversion) = &self.diversion
-            && associations.any(|sa| sa.encapsulation == Encapsulation::Raw)
-        {
-            diversion.disinherit();
+        if associations.any(|sa| sa.encapsulation == Encapsulation::Raw) {
+            self.diversion.disinherit();
         }
         // The registry's lock also keeps two installs in order.
-        let mut registry = guard(&self.registry);
-        let generation = self.generation.load(Ordering::Relaxed) + 1;
+        let mut registry = lock(&self.registry);
+        let generation = self.shared.installed.load().generation() + 1;
         let installed = Installed::new(
             &data_plane,
             generation,
@@ -251,7 +253,6 @@ impl Handle {
             &mut registry,
             &self.provider,
         )?;
-        self.generation.store(generation, Ordering::Relaxed);
         self.shared.installed.store(Arc::new(installed));
         self.follow_mtu();
         if let Some(sa) = data_plane.associations.first()
@@ -355,12 +356,12 @@ impl Handle {
 
     /// Reports of unknown SPIs, at most one a second; `None` when already taken.
     pub fn unknown_spi_events(&self) -> Option<mpsc::Receiver<UnknownSpi>> {
-        guard(&self.unknown_spi).take()
+        lock(&self.unknown_spi).take()
     }
 
     /// IKE messages that arrive on the ESP port; `None` when already taken. Until taken they wait, a few of them.
     pub fn ike_datagrams(&self) -> Option<mpsc::Receiver<IkeDatagram>> {
-        guard(&self.ike).take()
+        lock(&self.ike).take()
     }
 
     /// Sends IKE messages from the ESP port, which belongs to the packet path.
@@ -404,17 +405,6 @@ impl Drop for Handle {
                 tracing::error!("a packet thread panicked");
             }
         }
-        if let Some(diversion) = &self.diversion {
-            diversion.end();
-        }
+        self.diversion.end();
     }
-}
-
-fn spawn(name: String, run: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name).spawn(run)
-}
-
-/// A panic elsewhere must not take the packet path with it.
-fn guard<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,13 +3,15 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use arc_swap::ArcSwap;
 use gm_core::drop_reason::DropCounters;
 use gm_core::offenders::{Offender, Offenders};
 use gm_core::sad::{Installed, PathReport, Queues, ReplayWindows, Totals, TrafficCounters};
 use nix::sys::eventfd::{EfdFlags, EventFd};
+
+use crate::lock;
 
 /// Reports of routers that wait for a thread at most.
 const MOST_REPORTS: usize = 64;
@@ -104,7 +106,7 @@ impl Shared {
     /// Tells every sending thread what a router reported. They hear of it with their next packets.
     pub(super) fn report_path(&self, report: PathReport) {
         for Queue { paths, .. } in &self.queues {
-            let mut reports = paths.reports.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut reports = lock(&paths.reports);
             // A router says it again for each packet that is too large.
             if reports.len() < MOST_REPORTS {
                 reports.push(report);
@@ -120,7 +122,7 @@ impl Shared {
         if !paths.full.load(Ordering::Relaxed) {
             return Vec::new();
         }
-        let mut reports = paths.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = lock(&paths.reports);
         paths.full.store(false, Ordering::Relaxed);
         std::mem::take(&mut *reports)
     }
@@ -145,9 +147,7 @@ impl Shared {
     pub(super) fn all_offenders(&self) -> Vec<Offender> {
         let mut all = Vec::new();
         for queue in &self.queues {
-            let offenders = queue.offenders.lock();
-            let offenders = offenders.unwrap_or_else(PoisonError::into_inner);
-            all.extend_from_slice(offenders.as_slice());
+            all.extend_from_slice(lock(&queue.offenders).as_slice());
         }
         all
     }

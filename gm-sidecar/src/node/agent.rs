@@ -16,10 +16,10 @@ use super::chain::Chain;
 use super::member::{self, KEYS};
 use super::members::Members;
 use super::{
-    Answer, DIRECTORY, Request, Sandbox, ask, changes, is_id, lock, member_directories, removal,
-    socket,
+    Answer, DIRECTORY, Request, Sandbox, ask, changes, is_id, member_directories, removal, socket,
 };
 use crate::cli::NodeAgentArguments;
+use crate::lock;
 
 /// Longest request.
 const LONGEST: u64 = 64 << 10;

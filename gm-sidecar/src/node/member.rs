@@ -15,8 +15,9 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 use super::networks::enter;
-use super::{Answer, Sandbox, control_socket, lock, member_directories};
+use super::{Answer, Sandbox, control_socket, member_directories};
 use crate::control::client;
+use crate::lock;
 use crate::pod::probe::{Probe, ask};
 use crate::privileges;
 

@@ -9,8 +9,9 @@ use crds::node_member::PodName;
 use crds::pod as place;
 
 use super::member::{self, KEYS, Member, Progress};
-use super::{Sandbox, lock, member_directories, networks};
+use super::{Sandbox, member_directories, networks};
 use crate::config::NetworkConfig;
+use crate::lock;
 
 /// Members of the agent before that are replaced at the same time: each waits for a processor while its pod's rules are changed.
 const AT_ONCE: usize = 4;

@@ -22,7 +22,6 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crds::node_member::{NodeMember, PodName};
@@ -80,10 +79,6 @@ fn control_socket(id: &str) -> PathBuf {
 fn is_id(text: &str) -> bool {
     let plain = |octet: u8| octet.is_ascii_alphanumeric() || b"-_.".contains(&octet);
     !text.is_empty() && text.len() <= 128 && !text.starts_with('.') && text.bytes().all(plain)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Asks the agent.
