@@ -10,6 +10,7 @@ mod config;
 mod delivery;
 mod diversion;
 mod files;
+mod filter;
 mod handle;
 mod link_local;
 mod path_reports;

@@ -12,6 +12,7 @@ use gm_core::sad::PathReport;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
+use super::filter::{EQUAL, LOAD_16_BITS_BEHIND, LOAD_OCTET, SKIP_IPV4_HEADER, program};
 use super::shared::{Shared, Side};
 
 /// Octets of the largest report (RFC 4443 §2.4).
@@ -84,10 +85,10 @@ impl PathReports {
 /// Takes ICMP "fragmentation needed"; all offsets are from the IP header.
 fn filter_v4() -> Vec<SockFilter> {
     program(&[
-        (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 9, 0),
+        (LOAD_OCTET, 9, 0),
         (EQUAL, 1, 4),
-        (libc::BPF_LDX | libc::BPF_B | libc::BPF_MSH, 0, 0),
-        (libc::BPF_LD | libc::BPF_H | libc::BPF_IND, 0, 0),
+        (SKIP_IPV4_HEADER, 0, 0),
+        (LOAD_16_BITS_BEHIND, 0, 0),
         (EQUAL, 0x0304, 1),
     ])
 }
@@ -95,23 +96,9 @@ fn filter_v4() -> Vec<SockFilter> {
 /// Takes ICMPv6 "packet too big".
 fn filter_v6() -> Vec<SockFilter> {
     program(&[
-        (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 6, 0),
+        (LOAD_OCTET, 6, 0),
         (EQUAL, 58, 3),
-        (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 40, 0),
+        (LOAD_OCTET, 40, 0),
         (EQUAL, 2, 1),
     ])
-}
-
-/// Goes on when the value is the operand.
-pub(super) const EQUAL: u32 = libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K;
-
-/// Instructions with operand and, for comparisons, how far the end is that leaves a packet; one before it takes it whole.
-pub(super) fn program(instructions: &[(u32, u32, u8)]) -> Vec<SockFilter> {
-    const RETURN: u32 = libc::BPF_RET | libc::BPF_K;
-    instructions
-        .iter()
-        .chain(&[(RETURN, u32::MAX, 0), (RETURN, 0, 0)])
-        // Codes have nine bits at most.
-        .map(|&(code, operand, otherwise)| SockFilter::new(code as u16, 0, otherwise, operand))
-        .collect()
 }

@@ -19,7 +19,7 @@ use nix::errno::Errno;
 use nix::sys::socket::{LinkAddr, MsgFlags, recv, recvfrom, setsockopt, sockopt};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::path_reports::{EQUAL, program};
+use super::filter::{EQUAL, LOAD_16_BITS, LOAD_OCTET, program};
 use super::sockets::SEND_BUFFER;
 use super::sys;
 
@@ -209,11 +209,11 @@ fn outgoing_esp() -> Vec<SockFilter> {
     let kind = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
     let at_protocol = (ETHERNET_HEADER + 9) as u32;
     program(&[
-        (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, kind, 0),
+        (LOAD_OCTET, kind, 0),
         (EQUAL, libc::PACKET_OUTGOING.into(), 5),
-        (libc::BPF_LD | libc::BPF_H | libc::BPF_ABS, 12, 0),
+        (LOAD_16_BITS, 12, 0),
         (EQUAL, libc::ETH_P_IP.cast_unsigned(), 3),
-        (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, at_protocol, 0),
+        (LOAD_OCTET, at_protocol, 0),
         (EQUAL, protocol::ESP.into(), 1),
     ])
 }
@@ -327,9 +327,9 @@ mod tests {
         let socket = socket.expect("a socket");
         let kind = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
         let filter = program(&[
-            (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, kind, 0),
+            (LOAD_OCTET, kind, 0),
             (EQUAL, libc::PACKET_OTHERHOST.into(), 3),
-            (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 23, 0),
+            (LOAD_OCTET, 23, 0),
             (EQUAL, protocol::ESP.into(), 1),
         ]);
         socket.attach_filter(&filter).expect("a filter");
