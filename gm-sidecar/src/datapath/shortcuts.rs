@@ -16,11 +16,11 @@ use gm_core::ip::header::IPV4_HEADER;
 use gm_core::ip::protocol;
 use gm_core::sad::Route;
 use nix::errno::Errno;
-use nix::sys::socket::{LinkAddr, MsgFlags, recv, recvfrom, setsockopt, sockopt};
+use nix::sys::socket::{LinkAddr, MsgFlags, recv, recvfrom};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
 use super::filter::{EQUAL, LOAD_16_BITS, LOAD_OCTET, program};
-use super::sockets::SEND_BUFFER;
+use super::sockets::set_send_buffer;
 use super::sys;
 
 /// How long a way is taken before the kernel chooses again. Neighbours, path MTU and firewall rules of others are seen by then.
@@ -124,9 +124,7 @@ impl Sockets {
     fn open() -> io::Result<Self> {
         // Without a protocol it receives nothing.
         let sending = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
-        if setsockopt(&sending, sockopt::SndBufForce, &SEND_BUFFER).is_err() {
-            sending.set_send_buffer_size(SEND_BUFFER)?;
-        }
+        set_send_buffer(&sending)?;
         let all = i32::from((libc::ETH_P_ALL as u16).to_be());
         let watching = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(all)))?;
         watching.attach_filter(&outgoing_esp())?;

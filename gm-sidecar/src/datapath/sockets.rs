@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsRawFd;
 
 use gm_core::esp::Encapsulation;
 use gm_core::ip::Family;
@@ -17,7 +17,7 @@ use crate::guard::diversion_mark;
 
 /// Octets of the kernel's buffers: a receiver that sleeps must not lose what arrives meanwhile.
 const RECEIVE_BUFFER: usize = 8 << 20;
-pub(super) const SEND_BUFFER: usize = 4 << 20;
+const SEND_BUFFER: usize = 4 << 20;
 
 /// All sockets of a queue.
 pub(super) struct Sockets {
@@ -184,11 +184,7 @@ impl Sockets {
         remote: SocketAddr,
         message: &[u8],
     ) -> io::Result<()> {
-        let family = match remote {
-            SocketAddr::V4(_) => Family::V4,
-            SocketAddr::V6(_) => Family::V6,
-        };
-        let socket = self.udp[index(family)]
+        let socket = self.udp[index(Family::of(remote.ip()))]
             .first()
             .ok_or_else(|| io::Error::from_raw_os_error(libc::EAFNOSUPPORT))?;
         sys::send_ike(socket.as_raw_fd(), local, remote, message)
@@ -232,11 +228,7 @@ impl Sockets {
 
     /// What the path to a destination carries, as the kernel learned from ICMP.
     pub(super) fn path_mtu(&self, destination: IpAddr) -> io::Result<u16> {
-        let socket = Socket::new(
-            Domain::for_address(SocketAddr::new(destination, 1)),
-            Type::DGRAM,
-            None,
-        )?;
+        let socket = Socket::new(domain(Family::of(destination)), Type::DGRAM, None)?;
         mark(&socket, self.mark)?;
         socket.connect(&SocketAddr::new(destination, 4500).into())?;
         sys::path_mtu(socket.as_raw_fd(), destination.is_ipv6())
@@ -302,10 +294,13 @@ fn diverted(config: &Config) -> io::Result<Socket> {
 
 /// Beyond the system's limit only with CAP_NET_ADMIN, which a member has; otherwise as much as allowed.
 fn set_receive_buffer(socket: &Socket) -> io::Result<()> {
-    match setsockopt(&socket.as_fd(), sockopt::RcvBufForce, &RECEIVE_BUFFER) {
-        Ok(()) => Ok(()),
-        Err(_) => socket.set_recv_buffer_size(RECEIVE_BUFFER),
-    }
+    setsockopt(socket, sockopt::RcvBufForce, &RECEIVE_BUFFER)
+        .or_else(|_| socket.set_recv_buffer_size(RECEIVE_BUFFER))
+}
+
+pub(super) fn set_send_buffer(socket: &Socket) -> io::Result<()> {
+    setsockopt(socket, sockopt::SndBufForce, &SEND_BUFFER)
+        .or_else(|_| socket.set_send_buffer_size(SEND_BUFFER))
 }
 
 fn domain(family: Family) -> Domain {
@@ -318,39 +313,33 @@ fn domain(family: Family) -> Domain {
 fn prepare(socket: &Socket, config: &Config, family: Family) -> io::Result<()> {
     mark(socket, config.mark)?;
     set_receive_buffer(socket)?;
-    if setsockopt(&socket.as_fd(), sockopt::SndBufForce, &SEND_BUFFER).is_err() {
-        socket.set_send_buffer_size(SEND_BUFFER)?;
-    }
-    let raw = socket.as_raw_fd();
-    let options: &[(libc::c_int, libc::c_int, libc::c_int)] = match family {
-        Family::V4 => &[
-            (libc::IPPROTO_IP, libc::IP_PKTINFO, 1),
-            (libc::IPPROTO_IP, libc::IP_RECVTOS, 1),
-            (
-                libc::IPPROTO_IP,
-                libc::IP_MTU_DISCOVER,
-                libc::IP_PMTUDISC_DO,
-            ),
-            (libc::IPPROTO_IP, libc::IP_MULTICAST_LOOP, 0),
-        ],
-        Family::V6 => &[
-            (libc::IPPROTO_IPV6, libc::IPV6_RECVPKTINFO, 1),
-            (libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS, 1),
-            (
-                libc::IPPROTO_IPV6,
-                libc::IPV6_MTU_DISCOVER,
-                libc::IPV6_PMTUDISC_DO,
-            ),
-            (libc::IPPROTO_IPV6, libc::IPV6_MULTICAST_LOOP, 0),
-        ],
+    set_send_buffer(socket)?;
+    let (level, options, transparent) = match family {
+        Family::V4 => (
+            libc::IPPROTO_IP,
+            [
+                (libc::IP_PKTINFO, 1),
+                (libc::IP_RECVTOS, 1),
+                (libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DO),
+                (libc::IP_MULTICAST_LOOP, 0),
+            ],
+            libc::IP_TRANSPARENT,
+        ),
+        Family::V6 => (
+            libc::IPPROTO_IPV6,
+            [
+                (libc::IPV6_RECVPKTINFO, 1),
+                (libc::IPV6_RECVTCLASS, 1),
+                (libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_DO),
+                (libc::IPV6_MULTICAST_LOOP, 0),
+            ],
+            libc::IPV6_TRANSPARENT,
+        ),
     };
-    for (level, option, value) in options {
-        sys::set_option(raw, *level, *option, *value)?;
+    for (option, value) in options {
+        sys::set_option(socket.as_raw_fd(), level, option, value)?;
     }
     // A gateway sends with its hosts' addresses; a host member does not need it, so a refusal is no failure.
-    let _ = match family {
-        Family::V4 => sys::set_option(raw, libc::IPPROTO_IP, libc::IP_TRANSPARENT, 1),
-        Family::V6 => sys::set_option(raw, libc::IPPROTO_IPV6, libc::IPV6_TRANSPARENT, 1),
-    };
+    let _ = sys::set_option(socket.as_raw_fd(), level, transparent, 1);
     Ok(())
 }

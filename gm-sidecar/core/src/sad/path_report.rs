@@ -6,7 +6,7 @@
 //! sent it (RFC 4301 §8.2.1): SPI, Sender-ID and addresses. Whoever sees our packets can still forge one; the least size that
 //! is believed bounds the harm ([`super::PathMtu`]).
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 
 use super::Installed;
 use crate::esp::Encapsulation;
@@ -86,10 +86,7 @@ impl PathReport {
 
     /// Whether it quotes a packet that we may have sealed.
     pub fn concerns(&self, installed: &Installed) -> bool {
-        let family = match self.destination {
-            IpAddr::V4(_) => Family::V4,
-            IpAddr::V6(_) => Family::V6,
-        };
+        let family = Family::of(self.destination);
         let (source, destination) = (number(self.source), number(self.destination));
         installed.by_spi(self.spi).iter().any(|sa| {
             let ours = |iv| sa.senders.iter().any(|(own, _)| *own == sa.iv.read(iv).0);
@@ -119,10 +116,7 @@ fn quote_v4(packet: &[u8]) -> Option<Quote<'_>> {
     if fixed[0] >> 4 != 4 || later_fragment {
         return None;
     }
-    let address = |at: usize| -> Option<IpAddr> {
-        let octets: [u8; 4] = *fixed.get(at..)?.first_chunk()?;
-        Some(Ipv4Addr::from(octets).into())
-    };
+    let address = |at: usize| Some(IpAddr::from(*fixed.get(at..)?.first_chunk::<4>()?));
     Some(Quote {
         source: address(12)?,
         destination: address(16)?,
@@ -137,10 +131,7 @@ fn quote_v6(packet: &[u8]) -> Option<Quote<'_>> {
     if fixed[0] >> 4 != 6 {
         return None;
     }
-    let address = |at: usize| -> Option<IpAddr> {
-        let octets: [u8; 16] = *fixed.get(at..)?.first_chunk()?;
-        Some(Ipv6Addr::from(octets).into())
-    };
+    let address = |at: usize| Some(IpAddr::from(*fixed.get(at..)?.first_chunk::<16>()?));
     Some(Quote {
         source: address(8)?,
         destination: address(24)?,
