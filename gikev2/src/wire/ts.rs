@@ -75,6 +75,34 @@ impl AddressRange {
         self.contains(other.start()) && self.contains(other.end())
     }
 
+    /// Whether every address of the family is inside.
+    pub fn is_any(&self) -> bool {
+        matches!(*self, Self::ANY_V4 | Self::ANY_V6)
+    }
+
+    /// Whether any multicast address is inside.
+    pub fn touches_multicast(&self) -> bool {
+        match self {
+            Self::V4(first, last) => first.octets()[0] <= 239 && last.octets()[0] >= 224,
+            Self::V6(_, last) => last.is_multicast(),
+        }
+    }
+
+    /// Whether an address is in both ranges.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::V4(first, last), Self::V4(from, to)) => first <= to && from <= last,
+            (Self::V6(first, last), Self::V6(from, to)) => first <= to && from <= last,
+            (Self::V4(..), Self::V6(..)) | (Self::V6(..), Self::V4(..)) => false,
+        }
+    }
+
+    /// The addresses that both ranges have; `None` when there are none.
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
+        let (start, end) = (self.start().max(other.start()), self.end().min(other.end()));
+        Self::new(start, end).filter(|_| self.overlaps(other))
+    }
+
     /// Reads start and end address of the family.
     pub(crate) fn parse(
         reader: &mut Reader<'_>,

@@ -4,8 +4,12 @@
 //! no rule matches is dropped. A fragment that does not show its ports is taken to match a rule to encrypt and not to match
 //! a rule to leave clear, whatever ports the rules name, so that doubt never ends unencrypted text (RFC 4301 §7).
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+mod networks;
+
 use std::ops::RangeInclusive;
+
+pub use gikev2::wire::AddressRange;
+pub use networks::Networks;
 
 use crate::ip::Family;
 use crate::ip::flow::{Flow, number};
@@ -20,15 +24,6 @@ pub struct Selector {
     /// Source ports; the full range also matches protocols without ports.
     pub source_ports: RangeInclusive<u16>,
     pub destination_ports: RangeInclusive<u16>,
-}
-
-/// Addresses from a first to a last, both included.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AddressRange {
-    /// IPv4.
-    V4(Ipv4Addr, Ipv4Addr),
-    /// IPv6.
-    V6(Ipv6Addr, Ipv6Addr),
 }
 
 /// What happens to a packet that matches.
@@ -50,25 +45,6 @@ pub struct Rule {
     pub selector: Selector,
     /// What happens to them.
     pub action: Action,
-}
-
-impl AddressRange {
-    /// Whether `address` is of this family and inside.
-    pub fn contains(&self, address: IpAddr) -> bool {
-        let (family, first, last) = self.bounds();
-        let of = match address {
-            IpAddr::V4(_) => Family::V4,
-            IpAddr::V6(_) => Family::V6,
-        };
-        family == of && (first..=last).contains(&number(address))
-    }
-
-    fn bounds(&self) -> (Family, u128, u128) {
-        match *self {
-            Self::V4(first, last) => (Family::V4, number(first.into()), number(last.into())),
-            Self::V6(first, last) => (Family::V6, number(first.into()), number(last.into())),
-        }
-    }
 }
 
 /// What the list says about a flow.
@@ -150,11 +126,11 @@ impl AccessList {
     }
 
     fn push(&mut self, selector: &Selector, group: Option<u16>, action: Action) {
-        let (family, from, to) = selector.source.bounds();
-        let (other, first, last) = selector.destination.bounds();
-        if family != other {
+        let family = Family::of(selector.source.start());
+        if family != Family::of(selector.destination.start()) {
             return;
         }
+        let numbers = |range: AddressRange| number(range.start())..=number(range.end());
         let all = |ports: &RangeInclusive<u16>| *ports == (0..=u16::MAX);
         let ports =
             (!all(&selector.source_ports) || !all(&selector.destination_ports)).then(|| {
@@ -164,8 +140,8 @@ impl AccessList {
                 )
             });
         let line = Line {
-            source: from..=to,
-            destination: first..=last,
+            source: numbers(selector.source),
+            destination: numbers(selector.destination),
             protocol: selector.protocol,
             ports,
             group,

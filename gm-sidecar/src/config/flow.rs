@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use crds::member_config::{FlowEntry, Ports, Protocol};
 use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
-use gm_core::spd::{AddressRange, Selector};
+use gm_core::spd::{AddressRange, Networks, Selector};
 use ipnet::IpNet;
 
 /// The selectors these entries stand for: one per family and pair of port ranges.

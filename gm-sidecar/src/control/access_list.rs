@@ -47,7 +47,7 @@ mod tests {
     use crate::control::report::Report;
     use crate::control::table::render;
     use gm_core::ip::Family;
-    use gm_core::spd::{AddressRange, Selector};
+    use gm_core::spd::{AddressRange, Networks, Selector};
 
     // GET VPN rows 101, 105
     #[test]

@@ -86,12 +86,11 @@ fn quotes(selector: &Selector) -> String {
         (places.destination, &selector.destination),
     ] {
         if !range.is_any() {
-            let (first, last) = range.first_and_last();
             parts.push(format!(
                 "@th,{place},{} {:#x}-{:#x}",
                 places.address_bits,
-                number(first),
-                number(last)
+                number(range.start()),
+                number(range.end())
             ));
         }
     }

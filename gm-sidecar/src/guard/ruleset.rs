@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
-use gm_core::spd::{AddressRange, Selector};
+use gm_core::spd::{AddressRange, Networks, Selector};
 
 use super::{BYPASS, EXPOSED, Guard, UNMATCHED, clear, fragments, icmp_errors, table, without};
 
@@ -377,10 +377,9 @@ pub(super) fn selector_match(selector: &Selector) -> String {
 }
 
 fn range_text(range: &AddressRange) -> String {
-    let (first, last) = range.first_and_last();
     match range.networks().as_slice() {
         [network] => network.to_string(),
-        _ => format!("{first}-{last}"),
+        _ => format!("{}-{}", range.start(), range.end()),
     }
 }
 

@@ -3,7 +3,7 @@ use std::time::{Duration, Instant};
 use super::*;
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
-use gm_core::spd::{AddressRange, Selector};
+use gm_core::spd::{AddressRange, Networks, Selector};
 
 use crate::own_network::{in_own_network, ip, is_root};
 

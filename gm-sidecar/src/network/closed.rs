@@ -6,7 +6,7 @@
 
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::TrafficPlan;
-use gm_core::spd::{AddressRange, Selector};
+use gm_core::spd::{AddressRange, Networks, Selector};
 use ipnet::IpNet;
 
 use super::routing_plan::{

@@ -7,6 +7,7 @@
 use gm_core::ip::protocol::UDP;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{Origin, TrafficPlan, Treatment};
+use gm_core::spd::Networks;
 
 use super::routing_plan::{Host, MAIN_TABLE, Names, Rule};
 use super::transit::ESP_IN_UDP_PORT;

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
-use gm_core::spd::{AddressRange, Selector};
+use gm_core::spd::{AddressRange, Networks, Selector};
 
 use super::*;
 use crate::own_network::{in_own_network, ip};
@@ -16,7 +16,7 @@ const PROTECT: Treatment = Treatment::Protect {
 fn plan(entries: &[(Treatment, &str)]) -> TrafficPlan {
     let entries = entries.iter().map(|(treatment, destination)| {
         let destination = AddressRange::network(destination.parse().expect("a network"));
-        let everywhere = match destination.family() {
+        let everywhere = match Family::of(destination.start()) {
             Family::V4 => "0.0.0.0/0",
             Family::V6 => "::/0",
         };

@@ -3,7 +3,7 @@
 use gm_core::ip::Family;
 use gm_core::ip::protocol::{ESP, UDP};
 use gm_core::member::traffic_plan::TrafficPlan;
-use gm_core::spd::AddressRange;
+use gm_core::spd::Networks;
 use ipnet::IpNet;
 
 use super::routing_plan::{Host, MAIN_TABLE, Names, Route, RouteKind, RoutingPlan, Rule};
@@ -59,7 +59,7 @@ fn destinations(plan: &TrafficPlan, family: Family) -> Vec<IpNet> {
     let mut networks: Vec<IpNet> = plan
         .protected()
         .map(|selector| selector.destination)
-        .filter(|range: &AddressRange| range.family() == family)
+        .filter(|range| Family::of(range.start()) == family)
         .flat_map(|range| range.networks())
         .collect();
     networks.sort_unstable();

@@ -1,110 +1,16 @@
-//! What the control side asks of selectors beyond matching a packet: networks for routes and firewall rules, the mirrored
-//! flow, and a form for people.
+//! What the control side asks of selectors beyond matching a packet: what two have in common, the mirrored flow, and a
+//! form for people.
 //!
 //! The types are the packet path's own ([`crate::spd`]), so a rule means the same in the kernel's firewall rules, in its
 //! routes and in the packet path.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
-use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
-
 use crate::ip::Family;
-use crate::spd::{AddressRange, Selector};
+use crate::spd::{AddressRange, Networks, Selector};
 
 pub const ANY_PORT: RangeInclusive<u16> = 0..=u16::MAX;
-
-impl AddressRange {
-    /// The range from `first` to `last`; `None` when the families differ or the order is wrong.
-    pub fn new(first: IpAddr, last: IpAddr) -> Option<Self> {
-        match (first, last) {
-            (IpAddr::V4(first), IpAddr::V4(last)) if first <= last => Some(Self::V4(first, last)),
-            (IpAddr::V6(first), IpAddr::V6(last)) if first <= last => Some(Self::V6(first, last)),
-            _ => None,
-        }
-    }
-
-    pub fn any(family: Family) -> Self {
-        match family {
-            Family::V4 => Self::V4(Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST),
-            Family::V6 => Self::V6(Ipv6Addr::UNSPECIFIED, Ipv6Addr::from(u128::MAX)),
-        }
-    }
-
-    pub fn network(network: IpNet) -> Self {
-        match network {
-            IpNet::V4(network) => Self::V4(network.network(), network.broadcast()),
-            IpNet::V6(network) => Self::V6(network.network(), network.broadcast()),
-        }
-    }
-
-    pub fn family(&self) -> Family {
-        match self {
-            Self::V4(..) => Family::V4,
-            Self::V6(..) => Family::V6,
-        }
-    }
-
-    pub fn first_and_last(&self) -> (IpAddr, IpAddr) {
-        match *self {
-            Self::V4(first, last) => (first.into(), last.into()),
-            Self::V6(first, last) => (first.into(), last.into()),
-        }
-    }
-
-    /// Whether every address of the family is inside.
-    pub fn is_any(&self) -> bool {
-        *self == Self::any(self.family())
-    }
-
-    /// Whether any multicast address is inside.
-    pub fn touches_multicast(&self) -> bool {
-        match self {
-            Self::V4(first, last) => first.octets()[0] <= 239 && last.octets()[0] >= 224,
-            Self::V6(_, last) => last.is_multicast(),
-        }
-    }
-
-    pub fn overlaps(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::V4(first, last), Self::V4(from, to)) => first <= to && from <= last,
-            (Self::V6(first, last), Self::V6(from, to)) => first <= to && from <= last,
-            (Self::V4(..), Self::V6(..)) | (Self::V6(..), Self::V4(..)) => false,
-        }
-    }
-
-    /// The addresses that both ranges have; `None` when there are none.
-    pub fn intersection(&self, other: &Self) -> Option<Self> {
-        let (first, last) = self.first_and_last();
-        let (from, to) = other.first_and_last();
-        self.overlaps(other)
-            .then(|| Self::new(first.max(from), last.min(to)))
-            .flatten()
-    }
-
-    /// The fewest networks that make up exactly this range, in order.
-    pub fn networks(&self) -> Vec<IpNet> {
-        match *self {
-            Self::V4(first, last) => Ipv4Subnets::new(first, last, 0).map(IpNet::V4).collect(),
-            Self::V6(first, last) => Ipv6Subnets::new(first, last, 0).map(IpNet::V6).collect(),
-        }
-    }
-}
-
-impl fmt::Display for AddressRange {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_any() {
-            return formatter.write_str("any");
-        }
-        let (first, last) = self.first_and_last();
-        match self.networks().as_slice() {
-            [single] if first == last => write!(formatter, "{}", single.addr()),
-            [network] => write!(formatter, "{network}"),
-            _ => write!(formatter, "{first}-{last}"),
-        }
-    }
-}
 
 impl Selector {
     /// Every packet from `source` to `destination`.
@@ -120,7 +26,7 @@ impl Selector {
 
     /// The family of both ranges.
     pub fn family(&self) -> Family {
-        self.source.family()
+        Family::of(self.source.start())
     }
 
     /// The packets that both selectors mean; `None` when there can be none.
@@ -169,11 +75,8 @@ impl fmt::Display for Selector {
             Family::V4 => "IPv4",
             Family::V6 => "IPv6",
         };
-        write!(
-            formatter,
-            "{family} {} -> {}",
-            self.source, self.destination
-        )?;
+        let (source, destination) = (self.source.text(), self.destination.text());
+        write!(formatter, "{family} {source} -> {destination}")?;
         if let Some(protocol) = self.protocol {
             write!(formatter, " protocol {protocol}")?;
         }
@@ -191,6 +94,8 @@ impl fmt::Display for Selector {
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
+
     use super::*;
 
     fn range(first: &str, last: &str) -> AddressRange {

@@ -4,8 +4,8 @@ use crds::member_config::MemberDirection;
 use std::time::Duration;
 
 use gikev2::wire::{
-    AccessAction, AccessEntry, AddressRange as WireRange, DataSaPolicy, Direction as WireDirection,
-    GroupSecurityAssociation, PortRange, SaPolicy, TrafficSelector,
+    AccessAction, AccessEntry, DataSaPolicy, Direction as WireDirection, GroupSecurityAssociation,
+    PortRange, SaPolicy, TrafficSelector,
 };
 
 use crate::data_plane::Direction;
@@ -227,8 +227,8 @@ fn rule(entry: &AccessEntry) -> Option<Rule> {
 
 fn selector(
     protocol: u8,
-    source: WireRange,
-    destination: WireRange,
+    source: AddressRange,
+    destination: AddressRange,
     source_ports: PortRange,
     destination_ports: PortRange,
 ) -> Option<Selector> {
@@ -239,17 +239,9 @@ fn selector(
             ANY_PORT
         }
     };
-    let (source, destination) = match (source, destination) {
-        (WireRange::V4(first, last), WireRange::V4(from, to)) => {
-            (AddressRange::V4(first, last), AddressRange::V4(from, to))
-        }
-        (WireRange::V6(first, last), WireRange::V6(from, to)) => {
-            (AddressRange::V6(first, last), AddressRange::V6(from, to))
-        }
-        (WireRange::V4(..), WireRange::V6(..)) | (WireRange::V6(..), WireRange::V4(..)) => {
-            return None;
-        }
-    };
+    if source.is_ipv4() != destination.is_ipv4() {
+        return None;
+    }
     Some(Selector {
         source,
         destination,
@@ -269,7 +261,7 @@ mod tests {
         let side = |protocol, start, end| TrafficSelector {
             protocol,
             ports: PortRange { start, end },
-            addresses: WireRange::ANY_V4,
+            addresses: AddressRange::ANY_V4,
         };
         let protects = |source, destination| {
             let policy = DataSaPolicy::esp(Spi(0x1700), source, destination, Vec::new());

@@ -15,7 +15,7 @@ use gm_core::data_plane::Direction;
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::Origin;
 use gm_core::member::{GroupSettings, MemberEventKind, Reconfigured, RegistrationReason};
-use gm_core::spd::{AddressRange, Selector};
+use gm_core::spd::{AddressRange, Networks, Selector};
 
 use super::world::{World, server_address, settings};
 

@@ -1,7 +1,7 @@
 //! One list taking over from another, looked at rule by rule.
 
 use super::*;
-use crate::spd::AddressRange;
+use crate::spd::{AddressRange, Networks};
 
 const DELAY: Duration = Duration::from_secs(5);
 
@@ -32,7 +32,7 @@ fn plan(list: &ListInForce) -> Vec<(String, bool, bool)> {
                 Treatment::Clear => (false, false),
                 Treatment::Protect { outbound, inbound } => (outbound, inbound),
             };
-            (entry.selector.source.to_string(), outbound, inbound)
+            (entry.selector.source.text(), outbound, inbound)
         })
         .collect()
 }
