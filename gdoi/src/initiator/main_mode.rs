@@ -1,7 +1,7 @@
 //! Main mode at the member (RFC 2409 §5.4): six messages, three of them ours.
 
 use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
-use gikev2::wire::{IdType, Identification, IkeSpi};
+use gikev2::wire::{Identification, IkeSpi};
 
 use super::{Association, Initiator, InitiatorError, State, Turn};
 use crate::crypto::{Iv, KeyExchange};
@@ -33,6 +33,7 @@ pub(super) struct Exchanging {
 
 /// What message 6 is read with.
 pub(super) struct Proving {
+    proposal: Proposal,
     keys: Keys,
     exchanged: Exchanged,
     iv: Iv,
@@ -108,6 +109,7 @@ impl Initiator {
                 self.outstanding = None;
                 self.state = State::Established(Box::new(Association {
                     phase1: Phase1::new(proving.keys.protection, last, peer),
+                    proposal: proving.proposal,
                     end: self.end_of_phase1(turn.now),
                     pull: None,
                 }));
@@ -139,7 +141,6 @@ impl Initiator {
         (proposal, traverses): (Proposal, bool),
     ) {
         self.cookies = cookies;
-        self.proposal = Some(proposal);
         let Ok(key_exchange) = KeyExchange::new(proposal.group, turn.entropy) else {
             let error = InitiatorError::Configuration("the random source gives no private value");
             return self.fail(turn, error);
@@ -190,6 +191,7 @@ impl Initiator {
         )?;
         let iv = keys.first_iv(&exchanged);
         let proving = Proving {
+            proposal: exchanging.proposal,
             keys,
             exchanged,
             iv,
@@ -242,11 +244,8 @@ impl Initiator {
             let (identity, last) =
                 read_proof(keys, Role::Responder, exchanged, iv, header, message).ok()??;
             // Behind a NAT it says an address that we do not know. The key is that of the one that we do.
-            let address = matches!(
-                identity.id_type,
-                IdType::IPV4_ADDRESS | IdType::IPV6_ADDRESS
-            );
-            return (named(&identity) || (self.nat.peer && address)).then_some((identity, last));
+            let translated = self.nat.peer && identity.is_address();
+            return (named(&identity) || translated).then_some((identity, last));
         };
         let opened = keys.protection.open(header, iv, message)?;
         let payloads = opened.payloads().ok()?;

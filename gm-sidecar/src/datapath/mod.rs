@@ -10,6 +10,7 @@ mod config;
 mod delivery;
 mod diversion;
 mod files;
+mod filter;
 mod handle;
 mod link_local;
 mod path_reports;
@@ -30,10 +31,11 @@ pub use handle::{
     CountersSnapshot, Handle, IkeDatagram, IkeSender, InstallError, SaStatistics, SenderStatistics,
     UnknownSpi,
 };
-pub use shared::{MulticastCopies, Totals};
+pub use shared::MulticastCopies;
 pub(crate) use sys::{join_source, send_ike};
 
 pub use gm_core::DataPlane;
+pub use gm_core::sad::Totals;
 
 /// Opens the device and the sockets in the calling thread's network namespace and starts the
 /// packet threads there.

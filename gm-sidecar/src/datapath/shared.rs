@@ -2,60 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use arc_swap::ArcSwap;
 use gm_core::drop_reason::DropCounters;
 use gm_core::offenders::{Offender, Offenders};
-use gm_core::sad::{Installed, PathReport, Queues, ReplayWindows};
+use gm_core::sad::{Installed, PathReport, Queues, ReplayWindows, Totals, TrafficCounters};
 use nix::sys::eventfd::{EfdFlags, EventFd};
+
+use crate::lock;
 
 /// Reports of routers that wait for a thread at most.
 const MOST_REPORTS: usize = 64;
-
-/// Counters of one queue since start; written by its own threads, once per batch of packets.
-#[derive(Debug, Default)]
-pub(super) struct Tally {
-    sent_packets: AtomicU64,
-    sent_octets: AtomicU64,
-    received_packets: AtomicU64,
-    received_octets: AtomicU64,
-}
-
-impl Tally {
-    pub(super) fn add_sent(&self, packets: u64, octets: u64) {
-        self.sent_packets.fetch_add(packets, Ordering::Relaxed);
-        self.sent_octets.fetch_add(octets, Ordering::Relaxed);
-    }
-
-    pub(super) fn add_received(&self, packets: u64, octets: u64) {
-        self.received_packets.fetch_add(packets, Ordering::Relaxed);
-        self.received_octets.fetch_add(octets, Ordering::Relaxed);
-    }
-
-    pub(super) fn read(&self) -> Totals {
-        Totals {
-            sent_packets: self.sent_packets.load(Ordering::Relaxed),
-            sent_octets: self.sent_octets.load(Ordering::Relaxed),
-            received_packets: self.received_packets.load(Ordering::Relaxed),
-            received_octets: self.received_octets.load(Ordering::Relaxed),
-        }
-    }
-}
-
-/// What was carried since start.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Totals {
-    /// Packets sealed and given to the kernel.
-    pub sent_packets: u64,
-    /// Octets of the inner packets among them.
-    pub sent_octets: u64,
-    /// Packets opened and given to the TUN.
-    pub received_packets: u64,
-    /// Octets of the inner packets among them.
-    pub received_octets: u64,
-}
 
 /// Where copies of multicast packets go in networks that carry no multicast: receivers by the number of their group. A
 /// group that is not named sends multicast as multicast.
@@ -82,7 +41,8 @@ pub(super) struct Shared {
 
 /// What belongs to one queue.
 struct Queue {
-    totals: Tally,
+    /// Written by its own threads, once per batch of packets: what they gave to the kernel and to the TUN.
+    totals: TrafficCounters,
     paths: Mailbox,
     offenders: Mutex<Offenders>,
     wake: [EventFd; 2],
@@ -92,7 +52,7 @@ impl Queue {
     fn new() -> nix::Result<Self> {
         let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
         Ok(Self {
-            totals: Tally::default(),
+            totals: TrafficCounters::default(),
             paths: Mailbox::default(),
             offenders: Mutex::default(),
             wake: [
@@ -139,14 +99,14 @@ impl Shared {
     }
 
     /// The counters of a queue.
-    pub(super) fn totals(&self, queue: usize) -> &Tally {
+    pub(super) fn totals(&self, queue: usize) -> &TrafficCounters {
         &self.queues[queue].totals
     }
 
     /// Tells every sending thread what a router reported. They hear of it with their next packets.
     pub(super) fn report_path(&self, report: PathReport) {
         for Queue { paths, .. } in &self.queues {
-            let mut reports = paths.reports.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut reports = lock(&paths.reports);
             // A router says it again for each packet that is too large.
             if reports.len() < MOST_REPORTS {
                 reports.push(report);
@@ -162,7 +122,7 @@ impl Shared {
         if !paths.full.load(Ordering::Relaxed) {
             return Vec::new();
         }
-        let mut reports = paths.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = lock(&paths.reports);
         paths.full.store(false, Ordering::Relaxed);
         std::mem::take(&mut *reports)
     }
@@ -187,9 +147,7 @@ impl Shared {
     pub(super) fn all_offenders(&self) -> Vec<Offender> {
         let mut all = Vec::new();
         for queue in &self.queues {
-            let offenders = queue.offenders.lock();
-            let offenders = offenders.unwrap_or_else(PoisonError::into_inner);
-            all.extend_from_slice(offenders.as_slice());
+            all.extend_from_slice(lock(&queue.offenders).as_slice());
         }
         all
     }

@@ -16,11 +16,11 @@ use gm_core::ip::header::IPV4_HEADER;
 use gm_core::ip::protocol;
 use gm_core::sad::Route;
 use nix::errno::Errno;
-use nix::sys::socket::{LinkAddr, MsgFlags, recv, recvfrom, setsockopt, sockopt};
+use nix::sys::socket::{LinkAddr, MsgFlags, recv, recvfrom};
 use socket2::{Domain, Protocol, SockFilter, Socket, Type};
 
-use super::path_reports::{EQUAL, program};
-use super::sockets::SEND_BUFFER;
+use super::filter::{EQUAL, LOAD_16_BITS, LOAD_OCTET, program};
+use super::sockets::set_send_buffer;
 use super::sys;
 
 /// How long a way is taken before the kernel chooses again. Neighbours, path MTU and firewall rules of others are seen by then.
@@ -124,9 +124,7 @@ impl Sockets {
     fn open() -> io::Result<Self> {
         // Without a protocol it receives nothing.
         let sending = Socket::new(Domain::PACKET, Type::DGRAM, None)?;
-        if setsockopt(&sending, sockopt::SndBufForce, &SEND_BUFFER).is_err() {
-            sending.set_send_buffer_size(SEND_BUFFER)?;
-        }
+        set_send_buffer(&sending)?;
         let all = i32::from((libc::ETH_P_ALL as u16).to_be());
         let watching = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(all)))?;
         watching.attach_filter(&outgoing_esp())?;
@@ -209,11 +207,11 @@ fn outgoing_esp() -> Vec<SockFilter> {
     let kind = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
     let at_protocol = (ETHERNET_HEADER + 9) as u32;
     program(&[
-        (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, kind, 0),
+        (LOAD_OCTET, kind, 0),
         (EQUAL, libc::PACKET_OUTGOING.into(), 5),
-        (libc::BPF_LD | libc::BPF_H | libc::BPF_ABS, 12, 0),
+        (LOAD_16_BITS, 12, 0),
         (EQUAL, libc::ETH_P_IP.cast_unsigned(), 3),
-        (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, at_protocol, 0),
+        (LOAD_OCTET, at_protocol, 0),
         (EQUAL, protocol::ESP.into(), 1),
     ])
 }
@@ -327,9 +325,9 @@ mod tests {
         let socket = socket.expect("a socket");
         let kind = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
         let filter = program(&[
-            (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, kind, 0),
+            (LOAD_OCTET, kind, 0),
             (EQUAL, libc::PACKET_OTHERHOST.into(), 3),
-            (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 23, 0),
+            (LOAD_OCTET, 23, 0),
             (EQUAL, protocol::ESP.into(), 1),
         ]);
         socket.attach_filter(&filter).expect("a filter");
