@@ -93,7 +93,7 @@ pub struct Endpoint {
     /// Port there.
     pub port: u16,
     /// What may be sent to it.
-    #[serde(default, skip_serializing_if = "EndpointState::is_ready")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub state: EndpointState,
 }
 
@@ -107,12 +107,6 @@ pub enum EndpointState {
     Ready,
     /// It is shutting down and still serves: what is established, and new connections only when no endpoint is ready.
     Terminating,
-}
-
-impl EndpointState {
-    fn is_ready(&self) -> bool {
-        *self == Self::Ready
-    }
 }
 
 #[cfg(test)]

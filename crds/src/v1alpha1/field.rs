@@ -171,6 +171,23 @@ pub(crate) const LABEL: (&str, &str) = (
     "must contain only lower-case letters, digits and '-', and start and end with a letter or digit",
 );
 
+/// The rule for a field that is set when the field `choice` has this value, and only then.
+pub(crate) fn exactly_when(field: &str, choice: &str, value: &str) -> Rule {
+    let message =
+        format!("`{field}` must be set when `{choice}` is '{value}' and may not be set otherwise");
+    Rule::new(format!("(self.{choice} == '{value}') == has(self.{field})"))
+        .message(message.as_str())
+        .field_path(format!(".{field}"))
+}
+
+/// The rule for a field that may be set only when the field `choice` has this value.
+pub(crate) fn only_when(field: &str, choice: &str, value: &str) -> Rule {
+    let message = format!("`{field}` may be set only when `{choice}` is '{value}'");
+    Rule::new(format!("self.{choice} == '{value}' || !has(self.{field})"))
+        .message(message.as_str())
+        .field_path(format!(".{field}"))
+}
+
 /// The rule for a field of ports: only some protocols have them (C17, C45, C57).
 pub(crate) fn only_with_ports(field: &str) -> Rule {
     let message = format!("`{field}` may be set only when `protocol` is 'TCP' or 'UDP'");

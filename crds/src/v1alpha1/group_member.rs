@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::condition::{conditions, date_time, never_observed, observed_generation};
 use super::field::{
     Cidr, GroupRef, IMMUTABLE, INTERFACES, LABEL, LogLevel, NO_DUPLICATES, Ordinal, PortRange,
-    Resources, StringMap, default_is_empty_object, int, only_with_ports, string_map,
+    Resources, StringMap, default_is_empty_object, int, only_when, only_with_ports, string_map,
 };
 use super::pod_flow::PodFlow;
 use super::security_association::Protocol;
@@ -55,8 +55,7 @@ pub use crate::member_config::{FailureMode, LocalBypass, MemberDirection, NatTra
     validation = Rule::new("!has(self.localInterface) || self.localInterface in self.interfaces")
         .message("`localInterface` must be one of `interfaces`").field_path(".localInterface"),
     // C23
-    validation = Rule::new("self.failureMode == 'FailClosed' || !has(self.failClosed)")
-        .message("`failClosed` may be set only when `failureMode` is 'FailClosed'").field_path(".failClosed"),
+    validation = only_when("failClosed", "failureMode", "FailClosed"),
 )]
 pub struct GroupMemberSpec {
     /// The group to take part in. It cannot be changed. A pod may take part in several groups through several GroupMembers.
@@ -81,21 +80,14 @@ pub struct GroupMemberSpec {
     /// are evaluated before the group's rules.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
-    #[x_kube(
-        merge_strategy = ListMerge::Atomic,
-        // C43
-        validation = ("self.all(flow, self.exists_one(other, other.name == flow.name))", "flow names must be unique"),
-    )]
+    #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES)]
     pub bypass: Vec<Flow>,
     /// Like `bypass`, for flows to and from pods that are not members of the group, such as an ingress controller. Labels
     /// select these pods, and the operator fills in their addresses. They are evaluated after `bypass`. Not for gateways and
     /// VMs.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 16))]
-    #[x_kube(
-        merge_strategy = ListMerge::Atomic,
-        validation = ("self.all(flow, self.exists_one(other, other.name == flow.name))", "flow names must be unique"),
-    )]
+    #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES)]
     pub bypass_pods: Vec<PodFlow>,
     /// What happens to traffic the group encrypts while there are no keys. `FailClosed`: it is dropped. `FailOpen`: before
     /// the first registration it is sent unencrypted.
@@ -153,6 +145,12 @@ pub enum NetworkPolicyMode {
     /// It applies them inside of encrypted packets.
     Enforce,
 }
+
+/// The rule for lists of flows (C43).
+const UNIQUE_FLOW_NAMES: (&str, &str) = (
+    "self.all(flow, self.exists_one(other, other.name == flow.name))",
+    "flow names must be unique",
+);
 
 fn default_interfaces() -> Vec<String> {
     vec!["eth0".to_owned()]
@@ -254,10 +252,7 @@ pub struct FailClosed {
     /// Flows that may go unencrypted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 64))]
-    #[x_kube(
-        merge_strategy = ListMerge::Atomic,
-        validation = ("self.all(flow, self.exists_one(other, other.name == flow.name))", "flow names must be unique"),
-    )]
+    #[x_kube(merge_strategy = ListMerge::Atomic, validation = UNIQUE_FLOW_NAMES)]
     pub allow_clear: Vec<Flow>,
     /// Flows that a pod needs in order to start. `KubeletProbes`: probes from the node. `ClusterDNS`: name resolution.
     /// `KubernetesAPI`: the API server. `RegistrationTransit`: registrations of others with the same key servers, which a
@@ -315,7 +310,7 @@ pub struct Sidecar {
     #[serde(default)]
     pub log_level: LogLevel,
     /// MTU of the network interface in bytes, which encrypted packets fit; 0 learns it from the interface.
-    #[serde(default = "int::<0>")]
+    #[serde(default)]
     #[schemars(range(min = 0, max = 9000))]
     pub mtu_bytes: i32,
     /// Queues of packets: 1, 2, 4, 8 or 16, each with a thread for each direction. More of them help members that talk to many

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::condition::{conditions, never_observed, observed_generation};
 use super::field::{
-    Cidr, GroupRef, IMMUTABLE, LABEL, PortRange, default_is_empty_object, only_with_ports,
+    Cidr, GroupRef, IMMUTABLE, LABEL, PortRange, default_is_empty_object, only_when,
+    only_with_ports,
 };
 pub use crate::policy::Action;
 
@@ -157,10 +158,8 @@ pub enum Encapsulation {
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     // C21
-    validation = Rule::new("self.mode == 'TimeBased' || !has(self.windowSeconds)")
-        .message("`windowSeconds` may be set only when `mode` is 'TimeBased'").field_path(".windowSeconds"),
-    validation = Rule::new("self.mode == 'TimeBased' || !has(self.windowMilliseconds)")
-        .message("`windowMilliseconds` may be set only when `mode` is 'TimeBased'").field_path(".windowMilliseconds"),
+    validation = only_when("windowSeconds", "mode", "TimeBased"),
+    validation = only_when("windowMilliseconds", "mode", "TimeBased"),
     // C41
     validation = Rule::new("!has(self.windowSeconds) || !has(self.windowMilliseconds)")
         .message("only one of `windowSeconds` and `windowMilliseconds` may be set").field_path(".windowMilliseconds"),

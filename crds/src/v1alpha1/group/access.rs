@@ -4,7 +4,7 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{Cidr, SecretRef, default_is_empty_object, int};
+use super::super::field::{Cidr, SecretRef, default_is_empty_object, exactly_when, int, only_when};
 pub use crate::key_server_config::ExpiredMembers;
 pub use crate::policy::{GdoiSignatureEncoding, GdoiSignatureHash, WithoutQuorum};
 
@@ -13,13 +13,9 @@ pub use crate::policy::{GdoiSignatureEncoding, GdoiSignatureHash, WithoutQuorum}
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     // C11
-    validation = Rule::new("(self.mode == 'PreSharedKey') == has(self.preSharedKeySecretRef)")
-        .message("`preSharedKeySecretRef` must be set when `mode` is 'PreSharedKey' and may not be set otherwise")
-        .field_path(".preSharedKeySecretRef"),
+    validation = exactly_when("preSharedKeySecretRef", "mode", "PreSharedKey"),
     // C32
-    validation = Rule::new("self.mode == 'Certificate' || !has(self.certificate)")
-        .message("`certificate` may be set only when `mode` is 'Certificate'")
-        .field_path(".certificate"),
+    validation = only_when("certificate", "mode", "Certificate"),
 )]
 pub struct Authentication {
     /// `Certificate`: by X.509 certificates. `PreSharedKey`: by a secret that member and key server both know.
@@ -52,12 +48,8 @@ pub enum AuthenticationMode {
         .message("`renewBeforeSeconds` must be less than `durationSeconds`")
         .field_path(".renewBeforeSeconds"),
     // C36
-    validation = Rule::new("(self.issuer == 'Secret') == has(self.secretRef)")
-        .message("`secretRef` must be set when `issuer` is 'Secret' and may not be set otherwise")
-        .field_path(".secretRef"),
-    validation = Rule::new("(self.issuer == 'CertManager') == has(self.issuerRef)")
-        .message("`issuerRef` must be set when `issuer` is 'CertManager' and may not be set otherwise")
-        .field_path(".issuerRef"),
+    validation = exactly_when("secretRef", "issuer", "Secret"),
+    validation = exactly_when("issuerRef", "issuer", "CertManager"),
 )]
 pub struct CertificateSource {
     /// `Internal`: the operator's own authority signs. `CertManager` is refused. `Secret`: you provide that of the key
@@ -146,9 +138,7 @@ pub enum Identity {
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     // C37
-    validation = Rule::new("(self.mode == 'Certificate') == has(self.subjects)")
-        .message("`subjects` must be set when `mode` is 'Certificate' and may not be set otherwise")
-        .field_path(".subjects"),
+    validation = exactly_when("subjects", "mode", "Certificate"),
     // C38
     validation = Rule::new("(self.mode == 'PreSharedKey') == (has(self.addresses) || has(self.hostnames))")
         .message("`addresses` or `hostnames` must be set when `mode` is 'PreSharedKey' and may not be set otherwise")

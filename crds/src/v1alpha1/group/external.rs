@@ -3,7 +3,7 @@
 use kube::KubeSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::int;
+use super::super::field::{int, only_when};
 pub use crate::member_config::KeyProtocol;
 
 /// Where members register when the group's key servers are not the operator's.
@@ -15,8 +15,7 @@ pub use crate::member_config::KeyProtocol;
         .message("`hostnames` must be set when `protocol` is 'G-IKEv2'").field_path(".hostnames"),
     validation = Rule::new("self.protocol != 'GDOI' || !has(self.hostnames) || self.hostnames.all(name, !name.startsWith('*.'))")
         .message("names must be exact when `protocol` is 'GDOI'").field_path(".hostnames"),
-    validation = Rule::new("self.protocol == 'GDOI' || !has(self.groupAddress)")
-        .message("`groupAddress` may be set only when `protocol` is 'GDOI'").field_path(".groupAddress"),
+    validation = only_when("groupAddress", "protocol", "GDOI"),
 )]
 pub struct ExternalKeyServers {
     /// What they speak: `G-IKEv2` or `GDOI`. Members never try the other one.

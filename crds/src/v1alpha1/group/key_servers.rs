@@ -38,7 +38,7 @@ pub struct KeyServers {
     #[serde(default)]
     pub service: KeyServerService,
     /// How members choose among the key servers.
-    #[serde(default, skip_serializing_if = "KeyServerRegistration::is_empty")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub registration: KeyServerRegistration,
     /// How key servers detect that one of them is gone. Accepted for imported policies and not used: key servers check each
     /// other several times a second. Members are not checked.
@@ -58,10 +58,10 @@ pub struct KeyServers {
     #[schemars(length(max = 253))]
     pub priority_class_name: Option<String>,
     /// Labels and annotations added to the key servers' pods.
-    #[serde(default, skip_serializing_if = "PodMetadata::is_empty")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub pod_metadata: PodMetadata,
     /// Which nodes the key servers may run on, and how they are spread.
-    #[serde(default, skip_serializing_if = "Placement::is_empty")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     pub placement: Placement,
     /// Container image of the key servers; empty for the one that belongs to the operator's version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -149,16 +149,6 @@ pub enum KeyServerSelection {
     InOrder,
     /// One that depends on the member.
     Spread,
-}
-
-impl KeyServerRegistration {
-    /// Whether nothing is set.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.interface_name.is_none()
-            && self.default_order.is_empty()
-            && self.selection == KeyServerSelection::InOrder
-    }
 }
 
 /// How key servers notice that one of them is gone.

@@ -6,7 +6,7 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{StringMap, default_is_empty_object, int, string_map};
+use super::super::field::{StringMap, default_is_empty_object, exactly_when, int, string_map};
 
 /// Labels and annotations of a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
@@ -20,14 +20,6 @@ pub struct PodMetadata {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "string_map::<32>")]
     pub annotations: StringMap,
-}
-
-impl PodMetadata {
-    /// Whether nothing is set.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.labels.is_empty() && self.annotations.is_empty()
-    }
 }
 
 /// Which nodes pods may run on, and how they are spread over them.
@@ -50,24 +42,11 @@ pub struct Placement {
     pub topology_spread: Vec<TopologySpread>,
 }
 
-impl Placement {
-    /// Whether nothing is set.
-    #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.node_selector.is_empty()
-            && self.tolerations.is_empty()
-            && self.topology_spread.is_empty()
-    }
-}
-
 /// A taint that pods tolerate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
-#[x_kube(
-    // C40
-    validation = Rule::new("(self.operator == 'Equal') == has(self.value)")
-        .message("`value` must be set when `operator` is 'Equal' and may not be set otherwise").field_path(".value"),
-)]
+// C40
+#[x_kube(validation = exactly_when("value", "operator", "Equal"))]
 pub struct Toleration {
     /// Key of the taint; absent for any.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -4,17 +4,13 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{SecretRef, default_is_empty_object, int};
+use super::super::field::{SecretRef, default_is_empty_object, exactly_when, int};
 
 /// How new keys reach the members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
-#[x_kube(
-    // C2
-    validation = Rule::new("(self.transport == 'Multicast') == has(self.multicast)")
-        .message("`multicast` must be set when `transport` is 'Multicast' and may not be set otherwise")
-        .field_path(".multicast"),
-)]
+// C2
+#[x_kube(validation = exactly_when("multicast", "transport", "Multicast"))]
 pub struct Rekey {
     /// `Unicast`: every member gets a copy and acknowledges it. `Multicast`: all members get the same packet; the network
     /// must support multicast, which pod networks rarely do.
@@ -155,12 +151,8 @@ pub enum RekeySignature {
 /// The key that signs rekeys. All key servers of the group hold it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
-#[x_kube(
-    // C26
-    validation = Rule::new("(self.source == 'Secret') == has(self.secretRef)")
-        .message("`secretRef` must be set when `source` is 'Secret' and may not be set otherwise")
-        .field_path(".secretRef"),
-)]
+// C26
+#[x_kube(validation = exactly_when("secretRef", "source", "Secret"))]
 pub struct SigningKey {
     /// `Generated`: the key servers create it once and share it. `Secret`: you provide it.
     #[serde(default)]

@@ -68,11 +68,6 @@ fn by_label(generator: &mut SchemaGenerator) -> Schema {
     })
 }
 
-#[allow(clippy::trivially_copy_pass_by_ref)] // serde asks for it
-fn is_zero(number: &i32) -> bool {
-    *number == 0
-}
-
 default_is_empty_object!(
     GetVpnGroupStatus,
     KeyServersStatus,
@@ -143,7 +138,7 @@ pub struct KeyServersStatus {
     #[schemars(length(max = 64))]
     pub formation: Option<String>,
     /// How often all of them lost their volumes and started over. Members then get new keys and drop the old ones.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "crate::is_default")]
     #[schemars(range(min = 0, max = 2147483647))]
     pub formations_lost: i32,
     /// Each key server.
