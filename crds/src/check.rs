@@ -53,6 +53,12 @@ pub fn update(kind: Kind, object: &Value, old: &Value) -> Result<(), Vec<Violati
     check(kind, object, Some(old))
 }
 
+/// The strings of a list in a schema, such as `required`; none when there is no such list.
+pub(crate) fn words(list: &Value) -> impl Iterator<Item = &str> {
+    let items = list.as_array().into_iter().flatten();
+    items.filter_map(Value::as_str)
+}
+
 /// The schema with its CEL rules parsed: that takes much longer than to apply them, so it is done once.
 fn compiled(kind: Kind) -> &'static CompiledSchema {
     static SCHEMAS: [OnceLock<CompiledSchema>; Kind::ALL.len()] =

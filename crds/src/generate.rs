@@ -6,10 +6,11 @@
 
 use std::sync::LazyLock;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::kind::Kind;
 use crate::v1alpha1::NEVER_OBSERVED;
+use crate::{GROUP, VERSION};
 
 /// First lines of every generated file.
 const HEADER: &str = "# Generated from the types in crds/src by `cargo run -p crds --example generate`. Do not edit.\n";
@@ -24,10 +25,8 @@ pub fn generate() -> Vec<(String, String)> {
         .into_iter()
         .map(|kind| {
             let manifest = manifest(kind);
-            let name = manifest
-                .pointer("/metadata/name")
-                .and_then(Value::as_str)
-                .expect("the derive names every definition");
+            let name = manifest["metadata"]["name"].as_str();
+            let name = name.expect("the derive names every definition");
             let yaml =
                 serde_saphyr::to_string(&manifest).expect("a JSON value can be written as YAML");
             (format!("{name}.yaml"), format!("{HEADER}{yaml}"))
@@ -44,15 +43,7 @@ pub fn manifest(kind: Kind) -> Value {
     let mut manifest =
         serde_json::to_value(kind.definition()).expect("a definition can be written as JSON");
     tidy(&mut manifest);
-    let schema = manifest
-        .pointer_mut("/spec/versions/0/schema/openAPIV3Schema")
-        .expect("the derive gives every definition one version with a schema");
-    if let Some(properties) = schema
-        .pointer_mut("/properties")
-        .and_then(Value::as_object_mut)
-    {
-        describe_envelope(properties, kind);
-    }
+    describe_envelope(&mut schema_of(&mut manifest)["properties"], kind);
     manifest.sort_all_objects();
     manifest
 }
@@ -61,59 +52,34 @@ impl Kind {
     /// The schema of an object of this kind, as in its manifest.
     #[must_use]
     pub fn schema(self) -> &'static Value {
-        static SCHEMAS: LazyLock<[Value; 3]> = LazyLock::new(|| {
-            Kind::ALL.map(|kind| {
-                manifest(kind)
-                    .pointer("/spec/versions/0/schema/openAPIV3Schema")
-                    .cloned()
-                    .expect("the derive gives every definition one version with a schema")
-            })
-        });
+        static SCHEMAS: LazyLock<[Value; 3]> =
+            LazyLock::new(|| Kind::ALL.map(|kind| schema_of(&mut manifest(kind)).take()));
         &SCHEMAS[self as usize]
     }
 }
 
+fn schema_of(manifest: &mut Value) -> &mut Value {
+    manifest
+        .pointer_mut("/spec/versions/0/schema/openAPIV3Schema")
+        .expect("the derive gives every definition one version with a schema")
+}
+
 /// Describes what every object has, and lets `status` start as "not observed yet".
-fn describe_envelope(properties: &mut Map<String, Value>, kind: Kind) {
-    for (name, description) in [
-        (
-            "apiVersion",
-            format!(
-                "Version of this object's form: `{}/{}`.",
-                crate::GROUP,
-                crate::VERSION
-            ),
-        ),
-        ("kind", format!("`{kind}`.")),
-    ] {
-        properties.insert(
-            name.to_owned(),
-            json!({ "type": "string", "description": description, "maxLength": 256 }),
-        );
-    }
+fn describe_envelope(properties: &mut Value, kind: Kind) {
+    let text = |meaning| json!({ "type": "string", "description": meaning, "maxLength": 256 });
+    let version = format!("Version of this object's form: `{GROUP}/{VERSION}`.");
+    properties["apiVersion"] = text(version);
+    properties["kind"] = text(format!("`{kind}`."));
     // Rules may point at the name only when the schema has it; its own rules are stricter. The API server takes these
     // lengths into account only when both names are there, and refuses rules about names that may be of any length.
     let name = json!({ "type": "string", "maxLength": 253 });
-    properties.insert(
-        "metadata".to_owned(),
-        json!({ "type": "object", "properties": { "generateName": name, "name": name } }),
-    );
-    if let Some(spec) = properties.get_mut("spec").and_then(Value::as_object_mut) {
-        spec.insert("description".to_owned(), json!("What you want."));
-    }
-    if let Some(status) = properties.get_mut("status") {
-        remove_defaults(status);
-    }
-    if let Some(status) = properties.get_mut("status").and_then(Value::as_object_mut) {
-        status.insert(
-            "description".to_owned(),
-            json!("What is. Written by the operator only."),
-        );
-        status.insert(
-            "default".to_owned(),
-            json!({ "observedGeneration": NEVER_OBSERVED }),
-        );
-    }
+    properties["metadata"] =
+        json!({ "type": "object", "properties": { "generateName": name, "name": name } });
+    properties["spec"]["description"] = json!("What you want.");
+    let status = &mut properties["status"];
+    remove_defaults(status);
+    status["description"] = json!("What is. Written by the operator only.");
+    status["default"] = json!({ "observedGeneration": NEVER_OBSERVED });
 }
 
 /// Removes all defaults: what nobody has observed is absent, not zero.

@@ -1,9 +1,8 @@
 //! The reference page of the three kinds, made from the documentation of their fields.
 
-use std::fmt::Write;
-
 use serde_json::Value;
 
+use crate::check::words;
 use crate::kind::Kind;
 use crate::{GROUP, VERSION};
 
@@ -22,72 +21,34 @@ pub fn reference_markdown() -> String {
 }
 
 fn describe(page: &mut String, kind: Kind) {
-    let manifest = crate::manifest(kind);
-    let text = |pointer: &str| {
-        manifest
-            .pointer(pointer)
-            .and_then(Value::as_str)
-            .unwrap_or_default()
-            .to_owned()
-    };
-    let schema = kind.schema();
-    line(page, format_args!("\n## {kind}\n"));
-    line(
-        page,
-        format_args!(
-            "Short name `{}`, category `{}`.",
-            text("/spec/names/shortNames/0"),
-            text("/spec/names/categories/0")
-        ),
-    );
-    line(
-        page,
-        format_args!("{}", one_line(schema.get("description"))),
-    );
+    let (manifest, schema) = (crate::manifest(kind), kind.schema());
+    let names = &manifest["spec"]["names"];
+    page.push_str(&format!(
+        "\n## {kind}\n\nShort name `{}`, category `{}`.\n{}\n",
+        text(&names["shortNames"][0]),
+        text(&names["categories"][0]),
+        description(schema)
+    ));
     for (part, title) in [("spec", "Spec"), ("status", "Status")] {
-        line(page, format_args!("\n### {title}\n"));
-        line(
-            page,
-            format_args!("| Field | Type | Default | Meaning |\n|---|---|---|---|"),
-        );
-        if let Some(node) = schema.pointer(&format!("/properties/{part}")) {
-            fields(page, node, part);
-        }
+        page.push_str(&format!("\n### {title}\n\n"));
+        page.push_str("| Field | Type | Default | Meaning |\n|---|---|---|---|\n");
+        fields(page, &schema["properties"][part], part);
     }
-    let mut rules = Vec::new();
-    collect_rules(schema, "", &mut rules);
-    line(page, format_args!("\n### Rules\n"));
-    for rule in rules {
-        line(page, format_args!("- {rule}"));
-    }
+    page.push_str("\n### Rules\n\n");
+    rules(page, schema, "");
 }
 
 /// One row for each field below `node`, and for what is inside it.
 fn fields(page: &mut String, node: &Value, path: &str) {
-    let required: Vec<&str> = node
-        .get("required")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
-        .collect();
-    for (name, child) in node
-        .get("properties")
-        .and_then(Value::as_object)
-        .into_iter()
-        .flatten()
-    {
+    for (name, child) in properties(node) {
         let path = format!("{path}.{name}");
         let default = match child.get("default") {
             Some(default) if !default.is_object() => plain(default),
-            _ if required.contains(&name.as_str()) => "required".to_owned(),
+            _ if words(&node["required"]).any(|it| it == name) => "required".to_owned(),
             _ => String::new(),
         };
-        let meaning = one_line(child.get("description"));
-        line(
-            page,
-            format_args!("| `{path}` | {} | {default} | {meaning} |", type_of(child)),
-        );
+        let (form, meaning) = (type_of(child), description(child));
+        page.push_str(&format!("| `{path}` | {form} | {default} | {meaning} |\n"));
         fields(page, child, &path);
         if let Some(items) = child.get("items") {
             fields(page, items, &format!("{path}[]"));
@@ -102,12 +63,8 @@ fn type_of(node: &Value) -> String {
         number(key).map_or_else(String::new, |most| format!(", at most {most} {unit}"))
     };
     if let Some(values) = node.get("enum").and_then(Value::as_array) {
-        let words: Vec<_> = values
-            .iter()
-            .filter(|value| !is_refused(value))
-            .map(plain)
-            .collect();
-        return words.join(", ");
+        let taken = values.iter().filter(|value| !is_refused(value));
+        return taken.map(plain).collect::<Vec<_>>().join(", ");
     }
     match node.get("type").and_then(Value::as_str) {
         Some("integer") => match (number("minimum"), number("maximum")) {
@@ -139,49 +96,35 @@ fn plain(value: &Value) -> String {
         .map_or_else(|| format!("`{value}`"), |text| format!("`{text}`"))
 }
 
-fn collect_rules(node: &Value, path: &str, found: &mut Vec<String>) {
-    for rule in node
-        .get("x-kubernetes-validations")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten()
-    {
-        let field = rule
-            .get("fieldPath")
-            .and_then(Value::as_str)
-            .unwrap_or_default();
-        let message = rule
-            .get("message")
-            .and_then(Value::as_str)
-            .unwrap_or_default();
-        found.push(format!(
-            "`{}`: {message}.",
-            format!("{path}{field}").trim_start_matches('.')
-        ));
+/// One item for each rule of `node`, and of what is inside it.
+fn rules(page: &mut String, node: &Value, path: &str) {
+    let own = node["x-kubernetes-validations"].as_array();
+    for rule in own.into_iter().flatten() {
+        let field = format!("{path}{}", text(&rule["fieldPath"]));
+        let (field, message) = (field.trim_start_matches('.'), text(&rule["message"]));
+        page.push_str(&format!("- `{field}`: {message}.\n"));
     }
-    for (name, child) in node
-        .get("properties")
-        .and_then(Value::as_object)
-        .into_iter()
-        .flatten()
-    {
-        collect_rules(child, &format!("{path}.{name}"), found);
+    for (name, child) in properties(node) {
+        rules(page, child, &format!("{path}.{name}"));
     }
     if let Some(items) = node.get("items") {
-        collect_rules(items, &format!("{path}[]"), found);
+        rules(page, items, &format!("{path}[]"));
     }
     if let Some(values) = node.get("additionalProperties") {
-        collect_rules(values, &format!("{path}{{}}"), found);
+        rules(page, values, &format!("{path}{{}}"));
     }
 }
 
-fn one_line(text: Option<&Value>) -> String {
-    text.and_then(Value::as_str)
-        .unwrap_or_default()
-        .replace('\n', " ")
-        .replace('|', "\\|")
+fn properties(node: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    node["properties"].as_object().into_iter().flatten()
 }
 
-fn line(page: &mut String, text: std::fmt::Arguments<'_>) {
-    writeln!(page, "{text}").expect("a String takes everything");
+/// The description of `node`, fit for a cell of a table.
+fn description(node: &Value) -> String {
+    let description = text(&node["description"]);
+    description.replace('\n', " ").replace('|', "\\|")
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
 }

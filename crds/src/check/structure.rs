@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use super::Violation;
+use super::{Violation, words};
 
 /// Fields of `metadata` that a user may write or a cluster adds.
 const METADATA: [&str; 14] = [
@@ -81,38 +81,31 @@ impl Found {
     }
 
     fn node(&mut self, schema: &Value, value: &Value, field: &str) {
-        match schema.get("type").and_then(Value::as_str) {
-            Some("object") => match value.as_object() {
-                Some(object) => self.object(schema, object, field),
-                None => self.add(field, format!("must be an object, not {}", type_of(value))),
-            },
-            Some("array") => match value.as_array() {
-                Some(items) => self.list(schema, items, field),
-                None => self.add(field, format!("must be a list, not {}", type_of(value))),
-            },
-            Some("string") => match value.as_str() {
-                Some(text) => self.text(schema, text, field),
-                None => self.add(field, format!("must be a string, not {}", type_of(value))),
-            },
-            Some("integer") => match value.as_i64() {
+        let wanted = schema["type"].as_str();
+        let must_be = |kind: &str| format!("must be {kind}, not {}", type_of(value));
+        match (wanted, value) {
+            (Some("object"), Value::Object(object)) => self.object(schema, object, field),
+            (Some("object"), _) => self.add(field, must_be("an object")),
+            (Some("array"), Value::Array(items)) => self.list(schema, items, field),
+            (Some("array"), _) => self.add(field, must_be("a list")),
+            (Some("string"), Value::String(text)) => self.text(schema, text, field),
+            (Some("string"), _) => self.add(field, must_be("a string")),
+            (Some("integer"), _) => match value.as_i64() {
                 Some(number) => self.integer(schema, number, field),
-                None => self.add(field, format!("must be an integer, not {}", type_of(value))),
+                None => self.add(field, must_be("an integer")),
             },
             _ => {}
         }
         if let Some(allowed) = schema.get("enum").and_then(Value::as_array)
-            && schema.get("type").and_then(Value::as_str) == Some(json_type(value))
+            && wanted == Some(json_type(value))
             && !allowed.contains(value)
         {
-            let allowed: Vec<_> = allowed.iter().map(quoted).collect();
-            self.add(
-                field,
-                format!(
-                    "{} is not supported; must be one of {}",
-                    quoted(value),
-                    allowed.join(", ")
-                ),
+            let allowed = allowed.iter().map(quoted).collect::<Vec<_>>().join(", ");
+            let message = format!(
+                "{} is not supported; must be one of {allowed}",
+                quoted(value)
             );
+            self.add(field, message);
         }
     }
 
@@ -124,17 +117,8 @@ impl Found {
                 format!("{field}.{key}")
             }
         };
-        for required in schema
-            .get("required")
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten()
-        {
-            if let Some(required) = required.as_str()
-                && !object.contains_key(required)
-            {
-                self.add(&join(required), "is required");
-            }
+        for missing in words(&schema["required"]).filter(|key| !object.contains_key(*key)) {
+            self.add(&join(missing), "is required");
         }
         if let Some(maximum) = schema.get("maxProperties").and_then(Value::as_u64)
             && object.len() as u64 > maximum
@@ -172,11 +156,6 @@ impl Found {
         {
             self.add(field, format!("must have no more than {maximum} items"));
         }
-        let keys: Vec<&str> = schema
-            .get("x-kubernetes-list-map-keys")
-            .and_then(Value::as_array)
-            .map(|keys| keys.iter().filter_map(Value::as_str).collect())
-            .unwrap_or_default();
         let list_type = schema.get("x-kubernetes-list-type").and_then(Value::as_str);
         let mut seen = BTreeSet::new();
         for (index, item) in items.iter().enumerate() {
@@ -186,9 +165,8 @@ impl Found {
             }
             let identity = match list_type {
                 Some("set") => item.to_string(),
-                Some("map") => keys
-                    .iter()
-                    .map(|key| item.get(key).unwrap_or(&Value::Null).to_string())
+                Some("map") => words(&schema["x-kubernetes-list-map-keys"])
+                    .map(|key| item[key].to_string())
                     .collect(),
                 _ => continue,
             };

@@ -67,11 +67,9 @@ pub fn load(file: &str, text: &str) -> Result<Manifests, LoadErrors> {
                 }
             },
             Err(problems) => {
-                errors.extend(
-                    problems
-                        .into_iter()
-                        .map(|(field, problem)| document.error(file, &field, problem)),
-                );
+                for (field, problem) in problems {
+                    errors.push(document.error(file, &field, problem));
+                }
             }
         }
     }
@@ -113,27 +111,24 @@ fn accept(
     })?;
     let object = check::with_defaults(kind, value);
     let typed = |error: serde_json::Error| one("", Problem::Invalid(error.to_string()));
-    let (name, namespace) = match kind {
-        Kind::GetVpnGroup => push(&mut manifests.groups, object).map_err(typed)?,
-        Kind::SecurityAssociation => {
-            push(&mut manifests.security_associations, object).map_err(typed)?
-        }
-        Kind::GroupMember => push(&mut manifests.members, object).map_err(typed)?,
+    let name = match kind {
+        Kind::GetVpnGroup => push(&mut manifests.groups, object),
+        Kind::SecurityAssociation => push(&mut manifests.security_associations, object),
+        Kind::GroupMember => push(&mut manifests.members, object),
     };
-    Ok((
-        kind,
-        format!("{}/{name}", namespace.as_deref().unwrap_or("default")),
-    ))
+    Ok((kind, name.map_err(typed)?))
 }
 
+/// Adds the object to its list; gives its name with its namespace.
 fn push<T: DeserializeOwned + ResourceExt>(
     list: &mut Vec<T>,
     object: Value,
-) -> Result<(String, Option<String>), serde_json::Error> {
+) -> serde_json::Result<String> {
     let object: T = serde_json::from_value(object)?;
-    let names = (object.name_any(), object.namespace());
+    let namespace = object.meta().namespace.as_deref().unwrap_or("default");
+    let name = format!("{namespace}/{}", object.name_any());
     list.push(object);
-    Ok(names)
+    Ok(name)
 }
 
 fn text_of<'a>(value: &'a Value, field: &str) -> Result<&'a str, Problem> {
