@@ -271,11 +271,7 @@ impl Client {
                     | ClientError::Connect { .. }
                     | ClientError::Tls { .. }),
                 ) => last = error,
-                Err(
-                    error @ ClientError::Refused {
-                        status: 409 | 503, ..
-                    },
-                ) if not_done(&error) => last = error,
+                Err(error) if not_done(&error) => last = error,
                 Err(error @ (ClientError::TimedOut { .. } | ClientError::Http { .. }))
                     if method == Method::GET =>
                 {
@@ -332,21 +328,14 @@ impl Client {
         path: &str,
         body: Bytes,
     ) -> Result<A, ClientError> {
-        let host = address
-            .rsplit_once(':')
-            .map(|(host, _)| {
-                host.trim_start_matches('[')
-                    .trim_end_matches(']')
-                    .to_owned()
-            })
-            .ok_or_else(|| ClientError::Address {
-                address: address.to_owned(),
-            })?;
+        let malformed = || ClientError::Address {
+            address: address.to_owned(),
+        };
+        let (host, _) = address.rsplit_once(':').ok_or_else(malformed)?;
+        let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = match &self.server_name {
             Some(name) => name.clone(),
-            None => ServerName::try_from(host).map_err(|_| ClientError::Address {
-                address: address.to_owned(),
-            })?,
+            None => ServerName::try_from(host.to_owned()).map_err(|_| malformed())?,
         };
         let http = |source: Box<dyn std::error::Error + Send + Sync>| ClientError::Http {
             address: address.to_owned(),
@@ -414,7 +403,8 @@ async fn within<T>(
 
 /// Whether a refusal says that another key server may still do it.
 fn not_done(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused { body, .. } if matches!(body.code, ErrorCode::NotPrimary | ErrorCode::NoQuorum))
+    matches!(error, ClientError::Refused { status: 409 | 503, body }
+        if matches!(body.code, ErrorCode::NotPrimary | ErrorCode::NoQuorum))
 }
 
 fn read_answer<A: DeserializeOwned>(

@@ -20,7 +20,6 @@ pub enum ClientError {
         /// The address.
         address: String,
         /// Cause.
-        #[source]
         source: std::io::Error,
     },
     /// TLS handshake failed: certificate not accepted on one side, or not TLS at all.
@@ -29,7 +28,6 @@ pub enum ClientError {
         /// The address.
         address: String,
         /// Cause.
-        #[source]
         source: std::io::Error,
     },
     /// HTTP exchange failed.
@@ -38,7 +36,6 @@ pub enum ClientError {
         /// The address.
         address: String,
         /// Cause.
-        #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// No answer in time. The request may still take effect.
@@ -65,7 +62,6 @@ pub enum ClientError {
         /// HTTP status.
         status: u16,
         /// Cause.
-        #[source]
         source: serde_json::Error,
     },
 }
