@@ -17,6 +17,11 @@ pub use registration::{
 };
 pub use validate::{PolicyError, ValidatedPolicy};
 
+/// Most rules of one security association.
+pub const MOST_RULES: usize = 64;
+/// Most entries the rules of a group may expand to, since each pair of port ranges is one entry on the wire.
+pub const MOST_ENTRIES: usize = 512;
+
 /// Everything that decides which traffic of a group is protected and how its keys are made and delivered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
@@ -250,6 +255,20 @@ pub enum Action {
     Permit,
     /// Leave unencrypted.
     Deny,
+}
+
+impl GroupPolicy {
+    /// The rules of all security associations, as they are listed.
+    pub fn rules(&self) -> impl Iterator<Item = &Rule> {
+        self.security_associations.iter().flat_map(|it| &it.rules)
+    }
+}
+
+impl Rule {
+    /// Lines it takes in a member's access list: one for each pair of its port ranges.
+    pub fn entries(&self) -> usize {
+        self.source_ports.len().max(1) * self.destination_ports.len().max(1)
+    }
 }
 
 impl EspEncryption {

@@ -3,10 +3,10 @@
 
 mod question;
 
-use crds::policy::{Action, Direction, GroupPolicy, Rule, SecurityAssociationPolicy};
+use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{Flow, GroupMember, MemberDirection};
 use operator_core::bypass_pods::without_pods;
-use operator_core::explain::Answer;
+use operator_core::explain::{Answer, rules_in_order};
 use operator_core::group_member::coverage::in_clear;
 
 pub(crate) use question::{Question, protocol};
@@ -18,9 +18,6 @@ use testbed::resources::Resources;
 
 /// Ports of registrations and rekeys.
 const REGISTRATION_PORTS: [u16; 2] = [848, 4500];
-
-/// A rule with the object it is from.
-type Named<'a> = (&'a str, &'a Rule);
 
 /// One line for each group, and for the groups that members have together.
 /// Fails when the packet cannot exist, or a policy cannot be built.
@@ -140,7 +137,7 @@ fn verdict(policies: &[&GroupPolicy], members: &[&GroupMember], question: &Quest
         let member = members
             .iter()
             .find(|member| member.spec.group_ref.name == policy.name);
-        for (association, rule) in rules(policy) {
+        for (association, rule) in rules_in_order(policy) {
             let fit = question.fits(rule);
             if fit == Fit::No {
                 continue;
@@ -158,18 +155,6 @@ fn verdict(policies: &[&GroupPolicy], members: &[&GroupMember], question: &Quest
 
 fn under(condition: &str, what: &str) -> String {
     format!("{what} if {condition}; otherwise ")
-}
-
-/// Rules in the order in which they are compared.
-fn rules(policy: &GroupPolicy) -> Vec<Named<'_>> {
-    let mut associations: Vec<&SecurityAssociationPolicy> =
-        policy.security_associations.iter().collect();
-    associations.sort_by_key(|association| association.order);
-    let named = associations.into_iter().flat_map(|association| {
-        let rules = association.rules.iter();
-        rules.map(|rule| (association.name.as_str(), rule))
-    });
-    named.collect()
 }
 
 /// What keeps a packet that a rule encrypts from being encrypted all the same.
@@ -200,7 +185,7 @@ fn but(
 /// No rule fits; perhaps one does for the way back.
 fn without_rule(policies: &[&GroupPolicy], question: &Question) -> String {
     let back = question.back();
-    let mut all = policies.iter().flat_map(|policy| rules(policy));
+    let mut all = policies.iter().flat_map(|policy| rules_in_order(policy));
     match all.find(|(_, rule)| back.fits(rule) == Fit::Yes) {
         Some((association, rule)) if rule.action == Action::Permit => {
             Answer::MissingMirror { association, rule }.to_string()

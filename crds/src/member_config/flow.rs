@@ -71,25 +71,37 @@ impl Text {
     }
 }
 
+impl Protocol {
+    /// The protocols that may be written by name (IANA protocol-numbers).
+    pub const NAMES: [(&str, u8); 11] = [
+        ("ICMP", 1),
+        ("IGMP", 2),
+        ("TCP", 6),
+        ("UDP", 17),
+        ("GRE", 47),
+        ("ESP", 50),
+        ("AH", 51),
+        ("ICMPv6", 58),
+        ("OSPF", 89),
+        ("PIM", 103),
+        ("SCTP", 132),
+    ];
+
+    /// The number of a protocol that is written by its name, in any case, or by its number.
+    pub fn number(text: &str) -> Option<u8> {
+        let mut names = Self::NAMES.into_iter();
+        let named =
+            names.find_map(|(name, number)| name.eq_ignore_ascii_case(text).then_some(number));
+        named.or_else(|| text.parse().ok())
+    }
+}
+
 impl TryFrom<Text> for Protocol {
     type Error = String;
 
     fn try_from(text: Text) -> Result<Self, String> {
         let text = text.into_string();
-        let number = match text.to_ascii_uppercase().as_str() {
-            "ICMP" => 1,
-            "IGMP" => 2,
-            "TCP" => 6,
-            "UDP" => 17,
-            "GRE" => 47,
-            "ESP" => 50,
-            "AH" => 51,
-            "ICMPV6" => 58,
-            "OSPF" => 89,
-            "PIM" => 103,
-            "SCTP" => 132,
-            other => other.parse().unwrap_or(0),
-        };
+        let number = Self::number(&text).unwrap_or(0);
         if number == 0 {
             return Err(format!(
                 "protocol `{text}` is unknown; write TCP, UDP, ICMP, ICMPv6, SCTP, ESP, AH, GRE, \

@@ -97,7 +97,7 @@ impl RegistrationPolicy {
         }
         findings.range(
             "registration.resourceThresholdPercent",
-            u64::from(self.resource_threshold_percent),
+            self.resource_threshold_percent,
             1,
             100,
         );

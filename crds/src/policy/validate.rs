@@ -242,18 +242,8 @@ impl GroupPolicy {
                     "choose one, for example in 239.0.0.0/8",
                 );
             }
-            findings.range(
-                "rekey.transport.Multicast.port",
-                u64::from(*port),
-                1,
-                65_535,
-            );
-            findings.range(
-                "rekey.transport.Multicast.hopLimit",
-                u64::from(*hop_limit),
-                1,
-                255,
-            );
+            findings.range("rekey.transport.Multicast.port", *port, 1, 65_535);
+            findings.range("rekey.transport.Multicast.hopLimit", *hop_limit, 1, 255);
         }
     }
 }

@@ -104,9 +104,8 @@ fn between(policy: &GroupPolicy, from: &Participant, to: &Participant) -> GroupP
 /// Ports to try. What becomes of a port changes only where a range of some rule begins or ends, so the last port before
 /// each change stands for all. High ones come first: low ones need privileges and have servers.
 fn ports(policy: &GroupPolicy, of: fn(&Rule) -> &Vec<(u16, u16)>) -> Vec<u16> {
-    let associations = policy.security_associations.iter();
-    let rules = associations.flat_map(|association| &association.rules);
-    let mut ports: Vec<u16> = rules
+    let mut ports: Vec<u16> = policy
+        .rules()
         .flat_map(of)
         .flat_map(|(low, high)| [low.saturating_sub(1), *high])
         .chain([u16::MAX])

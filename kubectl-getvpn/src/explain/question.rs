@@ -2,45 +2,28 @@
 
 use std::net::IpAddr;
 
+use crds::member_config::Protocol;
 use crds::policy::Rule;
 use operator_core::flow::port_words;
 
 use testbed::error::LabError;
 
-/// Names of protocols (IANA protocol-numbers).
-const PROTOCOLS: [(&str, u8); 11] = [
-    ("ICMP", 1),
-    ("IGMP", 2),
-    ("TCP", 6),
-    ("UDP", 17),
-    ("GRE", 47),
-    ("ESP", 50),
-    ("AH", 51),
-    ("ICMPv6", 58),
-    ("OSPF", 89),
-    ("PIM", 103),
-    ("SCTP", 132),
-];
 const UDP: u8 = 17;
 /// Protocols with ports.
 const WITH_PORTS: [u8; 3] = [6, UDP, 132];
 
 /// A protocol by its name or number.
 pub(crate) fn protocol(text: &str) -> Result<u8, String> {
-    let named = PROTOCOLS
-        .iter()
-        .find(|(name, _)| name.eq_ignore_ascii_case(text));
-    let number = named
-        .map(|(_, number)| *number)
-        .or_else(|| text.parse().ok());
-    number.ok_or_else(|| {
-        let names: Vec<&str> = PROTOCOLS.iter().map(|(name, _)| *name).collect();
+    Protocol::number(text).ok_or_else(|| {
+        let names = Protocol::NAMES.map(|(name, _)| name);
         format!("write {} or a number 0 to 255", names.join(", "))
     })
 }
 
 fn name_of(protocol: u8) -> String {
-    let named = PROTOCOLS.iter().find(|(_, number)| *number == protocol);
+    let named = Protocol::NAMES
+        .iter()
+        .find(|(_, number)| *number == protocol);
     named.map_or_else(
         || format!("protocol {protocol}"),
         |(name, _)| (*name).to_owned(),

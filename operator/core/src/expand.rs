@@ -1,7 +1,7 @@
 //! One rule of a resource as the rules of a policy: the rule itself, and the one for the way back.
 
-use crds::policy::{Action, Rule};
-use crds::v1alpha1::{Action as ResourceAction, Mirror, TrafficRule};
+use crds::policy::Rule;
+use crds::v1alpha1::{Mirror, TrafficRule};
 use ipnet::IpNet;
 
 use crate::flow::{self, ValueError};
@@ -14,10 +14,7 @@ const MIRROR_SUFFIX: &str = ".mirror";
 pub fn both_ways(rule: &TrafficRule) -> Result<Vec<Rule>, (&'static str, ValueError)> {
     let there = Rule {
         name: rule.name.clone(),
-        action: match rule.action {
-            ResourceAction::Permit => Action::Permit,
-            ResourceAction::Deny => Action::Deny,
-        },
+        action: rule.action,
         protocol: flow::protocol_number(rule.protocol, rule.protocol_number),
         source: flow::prefix(&rule.source).map_err(|error| ("source", error))?,
         destination: flow::prefix(&rule.destination).map_err(|error| ("destination", error))?,
@@ -54,7 +51,8 @@ pub fn covers(outer: &Rule, inner: &Rule) -> bool {
         && covers_ports(&outer.destination_ports, &inner.destination_ports)
 }
 
-fn covers_ports(outer: &[(u16, u16)], inner: &[(u16, u16)]) -> bool {
+/// Whether each range of `inner` lies in one of `outer`. No range at all stands for every port.
+pub fn covers_ports(outer: &[(u16, u16)], inner: &[(u16, u16)]) -> bool {
     let within = |&(low, high): &(u16, u16)| {
         outer
             .iter()
@@ -76,20 +74,15 @@ pub fn overlap(one: &Rule, other: &Rule) -> bool {
         && ports_overlap(&one.destination_ports, &other.destination_ports)
 }
 
-fn networks_overlap(one: &IpNet, other: &IpNet) -> bool {
+pub fn networks_overlap(one: &IpNet, other: &IpNet) -> bool {
     one.contains(other) || other.contains(one)
 }
 
-fn ports_overlap(one: &[(u16, u16)], other: &[(u16, u16)]) -> bool {
+pub fn ports_overlap(one: &[(u16, u16)], other: &[(u16, u16)]) -> bool {
     let meets = |&(low, high): &(u16, u16)| {
         other
             .iter()
             .any(|&(lowest, highest)| low <= highest && lowest <= high)
     };
     one.is_empty() || other.is_empty() || one.iter().any(meets)
-}
-
-/// Lines the rule takes in a member's access list: one for each pair of its port ranges.
-pub fn entries(rule: &Rule) -> usize {
-    rule.source_ports.len().max(1) * rule.destination_ports.len().max(1)
 }

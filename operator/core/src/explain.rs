@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use crds::policy::{Action, GroupPolicy, Rule, SecurityAssociationPolicy};
+use crds::policy::{Action, GroupPolicy, Rule};
 
 /// A packet, by what rules compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,18 +68,21 @@ impl fmt::Display for Answer<'_> {
     }
 }
 
+/// Rules in the order in which they are compared, each with the name of its association.
+pub fn rules_in_order(policy: &GroupPolicy) -> Vec<(&str, &Rule)> {
+    let mut associations: Vec<_> = policy.security_associations.iter().collect();
+    associations.sort_by_key(|association| association.order);
+    let named = associations.into_iter().flat_map(|association| {
+        let rules = association.rules.iter();
+        rules.map(|rule| (association.name.as_str(), rule))
+    });
+    named.collect()
+}
+
 /// Explains what `policy` does with a packet. A member's own list, which comes first, is not part of it.
 pub fn explain<'a>(policy: &'a GroupPolicy, flow: &Flow) -> Answer<'a> {
-    let mut associations: Vec<&SecurityAssociationPolicy> =
-        policy.security_associations.iter().collect();
-    associations.sort_by_key(|association| association.order);
-    let first = |flow: &Flow| {
-        let rules = associations.iter().flat_map(|association| {
-            let rules = association.rules.iter();
-            rules.map(|rule| (association.name.as_str(), rule))
-        });
-        rules.into_iter().find(|(_, rule)| fits(rule, flow))
-    };
+    let rules = rules_in_order(policy);
+    let first = |flow: &Flow| rules.iter().copied().find(|(_, rule)| fits(rule, flow));
     if let Some((association, rule)) = first(flow) {
         return Answer::Rule { association, rule };
     }

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use crds::policy::{Action, Rule};
+use crds::policy::{Action, MOST_ENTRIES, MOST_RULES, Rule};
 use crds::v1alpha1::{AuthorizationMode, GetVpnGroup, RekeyTransport, SecurityAssociation};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::expand::{both_ways, covers, entries};
+use crate::expand::{both_ways, covers};
 use crate::labels;
 use crate::rejection::Refuse as _;
 pub use crate::rejection::{Reason, Rejection};
@@ -19,10 +19,6 @@ use crate::warnings::{Object, policy_warnings};
 pub const MOST_PERMITS: usize = 100;
 /// IPsec SAs a group may have: two for each symmetric permit rule, four for a mirrored one.
 pub const MOST_SECURITY_ASSOCIATIONS: usize = 200;
-/// Rules of one SecurityAssociation, with those for the way back and those that are implicit.
-pub const MOST_RULES: usize = 64;
-/// Lines of a member's access list: rules times their pairs of port ranges.
-pub const MOST_ENTRIES: usize = 512;
 
 /// A group with the SecurityAssociations that were accepted, by order.
 #[derive(Clone, Debug)]
@@ -167,7 +163,7 @@ fn judge<'a>(
             used.permits += 1;
             used.security_associations += 2 * expanded.len();
         }
-        used.entries += expanded.iter().map(entries).sum::<usize>();
+        used.entries += expanded.iter().map(Rule::entries).sum::<usize>();
         rules.push(expanded);
     }
     let implicit = usize::from(group.spec.rekey.transport == RekeyTransport::Multicast);

@@ -119,17 +119,13 @@ pub struct Summary {
 
 /// Sums a policy up.
 pub fn summary(policy: &GroupPolicy) -> Summary {
-    let rules = || {
-        policy
-            .security_associations
-            .iter()
-            .flat_map(|association| &association.rules)
-    };
-    let permit_rules = rules().filter(|rule| rule.action == Action::Permit).count();
+    let permits = policy.rules().filter(|rule| rule.action == Action::Permit);
+    let permit_rules = permits.count();
     Summary {
         permit_rules,
         security_associations: 2 * permit_rules,
-        implicit_rules: rules()
+        implicit_rules: policy
+            .rules()
             .filter(|rule| rule.name.starts_with(IMPLICIT_PREFIX))
             .count(),
         revision: revision(policy),

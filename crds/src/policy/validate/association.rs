@@ -5,18 +5,16 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 
 use super::{Findings, is_label};
-use crate::policy::{Action, AntiReplay, GroupPolicy, Rule, SecurityAssociationPolicy};
+use crate::policy::{
+    Action, AntiReplay, GroupPolicy, MOST_ENTRIES, MOST_RULES, Rule, SecurityAssociationPolicy,
+};
 
 /// Most security associations of a group.
 const MAXIMUM_SECURITY_ASSOCIATIONS: usize = 100;
-/// Most rules of one security association.
-const MAXIMUM_RULES: usize = 64;
 /// Most permit rules of a group.
 const MAXIMUM_PERMITS: usize = 100;
 /// Most port ranges on one side of a rule.
 const MAXIMUM_PORT_RANGES: usize = 16;
-/// Most entries the rules may expand to, since each pair of port ranges is one entry on the wire.
-const MAXIMUM_ENTRIES: usize = 512;
 /// IP protocol numbers that have ports: TCP, UDP.
 const PROTOCOLS_WITH_PORTS: [u8; 2] = [6, 17];
 
@@ -55,12 +53,8 @@ pub(super) fn validate_all(group: &GroupPolicy, findings: &mut Findings) {
         }
         validate_association(group, &field, association, findings);
     }
-    let rules = || {
-        associations
-            .iter()
-            .flat_map(|association| &association.rules)
-    };
-    let permits = rules().filter(|rule| rule.action == Action::Permit).count();
+    let permits = group.rules().filter(|rule| rule.action == Action::Permit);
+    let permits = permits.count();
     if permits > MAXIMUM_PERMITS {
         findings.add(
             "securityAssociations",
@@ -69,14 +63,12 @@ pub(super) fn validate_all(group: &GroupPolicy, findings: &mut Findings) {
             "aggregate networks",
         );
     }
-    let entries: usize = rules()
-        .map(|rule| rule.source_ports.len().max(1) * rule.destination_ports.len().max(1))
-        .sum();
-    if entries > MAXIMUM_ENTRIES {
+    let entries: usize = group.rules().map(Rule::entries).sum();
+    if entries > MOST_ENTRIES {
         findings.add(
             "securityAssociations",
             format!("{entries} entries"),
-            format!("rules times their port ranges may give at most {MAXIMUM_ENTRIES} entries"),
+            format!("rules times their port ranges may give at most {MOST_ENTRIES} entries"),
             "use fewer port ranges",
         );
     }
@@ -96,12 +88,7 @@ fn validate_association(
             "rename the security association",
         );
     }
-    findings.range(
-        &format!("{field}.order"),
-        u64::from(association.order),
-        1,
-        10_000,
-    );
+    findings.range(&format!("{field}.order"), association.order, 1, 10_000);
     findings.range(
         &format!("{field}.lifetimeMs"),
         association.lifetime_ms,
@@ -129,16 +116,16 @@ fn validate_association(
     if let AntiReplay::TimeBased { window_ms } = association.anti_replay {
         findings.range(
             &format!("{field}.antiReplay.TimeBased.windowMs"),
-            u64::from(window_ms),
+            window_ms,
             1,
             100_000,
         );
     }
-    if association.rules.is_empty() || association.rules.len() > MAXIMUM_RULES {
+    if association.rules.is_empty() || association.rules.len() > MOST_RULES {
         findings.add(
             format!("{field}.rules"),
             format!("{} rules", association.rules.len()),
-            format!("a security association has 1 to {MAXIMUM_RULES} rules"),
+            format!("a security association has 1 to {MOST_RULES} rules"),
             "add or split",
         );
     } else if association

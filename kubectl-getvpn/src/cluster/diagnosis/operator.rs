@@ -69,12 +69,7 @@ impl Operators {
 }
 
 fn is_ready(pod: &Pod) -> bool {
-    let conditions = pod
-        .status
-        .iter()
-        .flat_map(|status| status.conditions.iter().flatten());
-    let mut ready = conditions.filter(|one| one.type_ == "Ready");
-    pod.metadata.deletion_timestamp.is_none() && ready.any(|one| one.status == "True")
+    pod.metadata.deletion_timestamp.is_none() && operator_core::group_member::pods::is_ready(pod)
 }
 
 /// Whether somebody has a Lease and renews it.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
+use operator_core::expand::{covers_ports, networks_overlap, ports_overlap};
 
 use super::address;
 use super::device::{AccessList, Device, ObjectGroup};
@@ -93,32 +94,11 @@ impl Rule {
             _ => true,
         };
         protocols
-            && overlap(self.source, other.source)
-            && overlap(self.destination, other.destination)
-            && overlap_ports(&self.source_ports, &other.source_ports)
-            && overlap_ports(&self.destination_ports, &other.destination_ports)
+            && networks_overlap(&self.source, &other.source)
+            && networks_overlap(&self.destination, &other.destination)
+            && ports_overlap(&self.source_ports, &other.source_ports)
+            && ports_overlap(&self.destination_ports, &other.destination_ports)
     }
-}
-
-fn overlap(one: IpNet, two: IpNet) -> bool {
-    one.contains(&two) || two.contains(&one)
-}
-
-fn covers_ports(outer: &[(u16, u16)], inner: &[(u16, u16)]) -> bool {
-    let within = |&(low, high): &(u16, u16)| {
-        outer
-            .iter()
-            .any(|&(lowest, highest)| lowest <= low && high <= highest)
-    };
-    outer.is_empty() || (!inner.is_empty() && inner.iter().all(within))
-}
-
-fn overlap_ports(one: &[(u16, u16)], two: &[(u16, u16)]) -> bool {
-    one.is_empty()
-        || two.is_empty()
-        || one
-            .iter()
-            .any(|(low, high)| two.iter().any(|(first, last)| low <= last && first <= high))
 }
 
 /// What a `permit` that cannot be carried over exactly means, by the role of its list.

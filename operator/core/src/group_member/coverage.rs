@@ -70,12 +70,9 @@ pub fn uncovered<'a>(
     if sends_clear || spec.interfaces.iter().any(|name| name != POD_INTERFACE) {
         return Vec::new();
     }
-    let rules = || {
-        let associations = policy.security_associations.iter();
-        associations.flat_map(|association| &association.rules)
-    };
-    let (permits, denies): (Vec<&Rule>, Vec<&Rule>) =
-        rules().partition(|rule| rule.action == Action::Permit);
+    let (permits, denies): (Vec<&Rule>, Vec<&Rule>) = policy
+        .rules()
+        .partition(|rule| rule.action == Action::Permit);
     if permits.iter().all(|rule| is_multicast(rule)) {
         return Vec::new();
     }

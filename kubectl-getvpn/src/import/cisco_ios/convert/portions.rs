@@ -8,7 +8,7 @@ use super::rules::GroupRule;
 use crate::import::cisco_ios::rule::Rule;
 
 /// Rules one object may have, less one for the rule that keeps multicast rekeys unencrypted.
-const MOST_RULES: usize = operator_core::group::MOST_RULES - 1;
+const MOST_RULES: usize = crds::policy::MOST_RULES - 1;
 /// A protocol number for experiments (RFC 3692): no list has an entry for it.
 const UNUSED_PROTOCOL: u8 = 253;
 
@@ -27,7 +27,7 @@ impl Room {
             permits: operator_core::group::MOST_PERMITS,
             associations: operator_core::group::MOST_SECURITY_ASSOCIATIONS,
             // One for multicast rekeys.
-            entries: operator_core::group::MOST_ENTRIES - 1,
+            entries: crds::policy::MOST_ENTRIES - 1,
         }
     }
 
