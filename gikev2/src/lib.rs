@@ -52,6 +52,12 @@ pub trait Entropy {
     fn fill(&mut self, out: &mut [u8]);
 }
 
+impl<F: FnMut(&mut [u8])> Entropy for F {
+    fn fill(&mut self, out: &mut [u8]) {
+        self(out);
+    }
+}
+
 /// One datagram to send.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transmit {

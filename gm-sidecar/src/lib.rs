@@ -36,7 +36,6 @@ pub mod services;
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// One thread: the control side is never busy, and a single thread keeps its order plain.
 fn executor() -> std::io::Result<tokio::runtime::Runtime> {
@@ -56,9 +55,4 @@ async fn or_never<T>(future: Option<impl Future<Output = T>>) -> T {
 /// Creates a directory, and those above it, for its owner alone.
 fn private_directory(path: &Path) -> std::io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
-}
-
-/// Locks even after a panic elsewhere, which must not take the packet path or other members with it.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -14,10 +14,11 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
+use runtime::lock;
 use runtime::message::Counts;
 
 use crate::control::report::{GroupReport, PacketReport, Report};
-use crate::{lock, messages};
+use crate::messages;
 
 /// The report that scrapes read.
 #[derive(Clone, Debug, Default)]

@@ -16,7 +16,6 @@ use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
-use gikev2::Entropy;
 use gm_core::data_plane::Direction;
 use gm_core::member::{GroupMember, GroupSettings, Membership};
 use runtime::health::Health;
@@ -81,15 +80,6 @@ pub struct Feed {
     pub operator: Option<watch::Receiver<Option<SocketAddr>>>,
 }
 
-/// The operating system's random numbers.
-struct SystemEntropy;
-
-impl Entropy for SystemEntropy {
-    fn fill(&mut self, out: &mut [u8]) {
-        entropy::fill(out);
-    }
-}
-
 /// Everything a running member has.
 struct Runner {
     config: Config,
@@ -147,7 +137,7 @@ impl Runner {
                 Some(command) = commands.recv() => self.handle_command(command),
                 Some(update) = updates.recv() => self.reconfigure(update),
                 () = sleep_until(due) => {
-                    self.member.handle_timeout(clock::now(), &mut SystemEntropy);
+                    self.member.handle_timeout(clock::now(), &mut entropy::fill);
                 }
                 _ = ticker.tick() => {
                     ticks = ticks.wrapping_add(1);
@@ -164,7 +154,7 @@ impl Runner {
             arrival.local,
             arrival.remote,
             &arrival.payload,
-            &mut SystemEntropy,
+            &mut entropy::fill,
         );
     }
 
@@ -174,7 +164,7 @@ impl Runner {
             unknown.spi,
             unknown.source,
             unknown.destination,
-            &mut SystemEntropy,
+            &mut entropy::fill,
         );
     }
 
@@ -254,11 +244,11 @@ impl Runner {
             Ok(address) => {
                 self.ike.speak_from(from.map(|_| address), key_server);
                 let local = SocketAddr::new(address, local_port);
-                membership.handle_connect(now, local, key_server, &mut SystemEntropy);
+                membership.handle_connect(now, local, key_server, &mut entropy::fill);
             }
             Err(error) => {
                 let cause = error.to_string();
-                membership.handle_unreachable(now, key_server, &cause, &mut SystemEntropy);
+                membership.handle_unreachable(now, key_server, &cause, &mut entropy::fill);
             }
         }
     }
@@ -354,7 +344,7 @@ impl Runner {
         let now = clock::now();
         let mut leaving = false;
         for membership in self.member.memberships_mut() {
-            leaving |= membership.leave(now, &mut SystemEntropy);
+            leaving |= membership.leave(now, &mut entropy::fill);
         }
         if leaving {
             let deadline = tokio::time::Instant::now() + LEAVE_LIMIT;

@@ -45,7 +45,7 @@ pub fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::from(exit::OK),
         Err(error) => {
-            runtime::complain!("keyserver: {}", error.with_causes());
+            runtime::complain!("keyserver: {}", runtime::causes(&error));
             ExitCode::from(error.exit_code())
         }
     }

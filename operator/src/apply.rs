@@ -16,12 +16,12 @@ use kube::{Api, Client, ResourceExt};
 use operator_core::fingerprint;
 use operator_core::key_server::ownership::{self, Foreign};
 use operator_core::labels;
+use runtime::lock;
 use serde::Serialize;
 
 use crate::api::Namespaced;
 use crate::error::{Doing as _, Error};
 use crate::metrics::{KindLabel, Metrics};
-use crate::shared::lock;
 use crate::store::Objects;
 
 /// The version of an object that must not be there yet. No object has it: the storage has written before the first one. To

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use crate::shared::lock;
+use runtime::lock;
 
 /// After the first failure.
 const SHORTEST: Duration = Duration::from_secs(1);

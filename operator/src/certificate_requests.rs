@@ -22,6 +22,7 @@ use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::{Api, ResourceExt};
 use operator_core::conditions::time_from_millis;
 use operator_core::group_member::certificate::{Facts, Refusal, Wanted, judge};
+use runtime::lock;
 use serde_json::json;
 
 use crate::api::Namespaced;
@@ -30,7 +31,6 @@ use crate::context::Context;
 use crate::error::{Doing as _, Error};
 use crate::messages;
 use crate::metrics::EnrolmentLabel;
-use crate::shared::lock;
 
 /// How soon a request that could not be answered is looked at again.
 const RETRY: Duration = Duration::from_secs(3);

@@ -12,7 +12,6 @@ use operator_core::injection::WEBHOOK_CONFIGURATION;
 use operator_core::{names, rbac};
 use runtime::pem;
 use runtime::standard_output::answer;
-use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -131,14 +130,8 @@ impl Installation<'_> {
     /// Whether somebody with a certificate of the authority answers behind a Service.
     async fn answers(&self, service: &str, port: u16) -> anyhow::Result<()> {
         let host = names::service_host(service, self.namespace);
-        let mut roots = RootCertStore::empty();
-        for certificate in pem::certificates(&self.authority().await?, "ca.crt")? {
-            roots.add(certificate)?;
-        }
-        let config = ClientConfig::builder_with_provider(runtime::tls::provider())
-            .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
+        let trusted = pem::certificates(&self.authority().await?, "ca.crt")?;
+        let config = runtime::tls::client_trusting(trusted)?.with_no_client_auth();
         let address = format!("{host}:{port}");
         let stream = TcpStream::connect(&address)
             .await

@@ -9,10 +9,10 @@ use operator_core::injection::Catalog;
 use operator_core::namespace::{self, Judgement};
 use operator_core::policy::{self, BuildError};
 use operator_core::selection::is_gateway;
+use runtime::lock;
 use self_cell::self_cell;
 
 use crate::fetch::Namespace;
-use crate::shared::lock;
 use crate::stores::Stores;
 
 /// What follows from the objects of a namespace.

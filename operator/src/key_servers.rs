@@ -7,15 +7,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crds::admin::client::{Client, ClientError};
+use crds::admin::client::Client;
 use crds::admin::status::ServerStatus;
 use futures::future::join_all;
 use operator_core::key_server::build::ADMIN_PORT;
 use operator_core::key_server::observed::{Observed, PodState, PodView};
 use operator_core::names;
 use runtime::pem;
-use rustls::client::WebPkiServerVerifier;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::sync::Mutex;
 
@@ -115,7 +114,7 @@ impl Dialled {
                     Err(error) => {
                         tracing::debug!(
                             pod = pod.name,
-                            error = words(&error),
+                            error = runtime::causes(&error),
                             "a key server does not answer"
                         );
                         None
@@ -146,29 +145,9 @@ impl Dialled {
     }
 }
 
-/// An error with its causes, in one line.
-pub(crate) fn words(error: &ClientError) -> String {
-    let mut text = error.to_string();
-    let mut cause = std::error::Error::source(error);
-    while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        cause = error.source();
-    }
-    text
-}
-
 fn client_config(authority: &Authority) -> anyhow::Result<Arc<ClientConfig>> {
     let (chain, key) = authority.certify_operator(Vec::new(), Purpose::Client, LIFE)?;
-    let mut roots = RootCertStore::empty();
-    for certificate in pem::certificates(authority.certificate().as_bytes(), "tls.crt")? {
-        roots.add(certificate)?;
-    }
-    let provider = runtime::tls::provider();
-    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone());
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_webpki_verifier(verifier.build()?)
-        .with_client_auth_cert(chain, key)?;
+    let trusted = pem::certificates(authority.certificate().as_bytes(), "tls.crt")?;
+    let config = runtime::tls::client_trusting(trusted)?.with_client_auth_cert(chain, key)?;
     Ok(Arc::new(config))
 }

@@ -39,7 +39,6 @@ pub mod reports;
 mod samples;
 pub mod secrets;
 pub mod serving;
-mod shared;
 pub mod status;
 pub mod store;
 pub mod stores;

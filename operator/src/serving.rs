@@ -17,8 +17,8 @@ use kube::{Api, Client};
 use operator_core::injection::OperatorIdentity;
 use operator_core::names;
 use runtime::pem;
+use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
-use rustls::{RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -142,10 +142,8 @@ fn for_clients_of(
     key: PrivateKeyDer<'static>,
 ) -> anyhow::Result<ServerConfig> {
     let named = || format!("--webhook-client-authority {}", file.display());
-    let mut roots = RootCertStore::empty();
-    for certificate in pem::read_certificates(file).with_context(named)? {
-        roots.add(certificate).with_context(named)?;
-    }
+    let authorities = pem::read_certificates(file).with_context(named)?;
+    let roots = runtime::tls::roots(authorities).with_context(named)?;
     let provider = runtime::tls::provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone())
         .build()

@@ -14,11 +14,11 @@ use kube::runtime::reflector::{ObjectRef, Store, store};
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, watcher as watch_objects};
 use kube::{Api, Client, Resource};
+use runtime::lock;
 use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
 use crate::api::{Kind, Namespaced};
-use crate::shared::lock;
 
 /// What happened to an object.
 #[derive(Clone, Debug)]

@@ -9,10 +9,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::ListParams;
 use kube::{Api, Client};
 use operator_core::labels;
+use runtime::lock;
 use tokio::sync::OnceCell;
 
 use crate::error::{Doing as _, Error};
-use crate::shared::lock;
 
 /// How long an answer is good. A change of a group has each of its GroupMembers look, and there may be a thousand.
 const FRESH: Duration = Duration::from_secs(2);

@@ -3,13 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
+use rustls::client::{WantsClientCert, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{
-    CertificateError, ClientConfig, Error, RootCertStore, ServerConfig, SupportedCipherSuite,
+    CertificateError, ClientConfig, ConfigBuilder, Error, RootCertStore, ServerConfig,
+    SupportedCipherSuite,
 };
 use rustls_pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
@@ -155,13 +156,23 @@ fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 
 /// The authorities in a PEM file.
 pub fn trust(path: &Path) -> Result<RootCertStore, TlsError> {
+    roots(chain(path)?).map_err(|error| file_error(path, error))
+}
+
+/// Trust in these authorities.
+pub fn roots(authorities: Vec<CertificateDer<'static>>) -> Result<RootCertStore, Error> {
     let mut roots = RootCertStore::empty();
-    for certificate in chain(path)? {
-        roots
-            .add(certificate)
-            .map_err(|error| file_error(path, error))?;
-    }
+    authorities.into_iter().try_for_each(|it| roots.add(it))?;
     Ok(roots)
+}
+
+/// A client of TLS 1.3 that trusts these authorities; add how it proves itself.
+pub fn client_trusting(
+    authorities: Vec<CertificateDer<'static>>,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, Error> {
+    let builder = ClientConfig::builder_with_provider(provider());
+    let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
+    Ok(builder.with_root_certificates(roots(authorities)?))
 }
 
 fn file_error(path: &Path, cause: impl ToString) -> TlsError {
@@ -177,8 +188,7 @@ fn credentials_error(files: &TlsFiles, error: Error) -> TlsError {
         key: files.key.clone(),
         cause: match error {
             Error::InconsistentKeys(_) => {
-                "the key is not that of the first certificate; put its certificate first, or \
-                                           replace both files"
+                "the key is not that of the first certificate; put its certificate first, or replace both files"
                     .to_owned()
             }
             error => error.to_string(),

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use runtime::lock;
 use testbed::capture::{LiveCapture, Packet, protocol};
 
 use super::Cluster;
@@ -46,7 +47,7 @@ pub struct ClusterWatch {
 impl ClusterWatch {
     /// Starts on all nodes. Addresses of members can be added later.
     pub fn start(cluster: &Cluster, nodes: &[&str]) -> Result<Self> {
-        let judge = Arc::default();
+        let judge = Arc::<Mutex<Judge>>::default();
         let mut captures = Vec::new();
         for node in nodes {
             let judge = Arc::clone(&judge);
@@ -93,10 +94,6 @@ impl ClusterWatch {
         }
         Ok(lock(&self.judge).seen.clone())
     }
-}
-
-fn lock(judge: &Mutex<Judge>) -> MutexGuard<'_, Judge> {
-    judge.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Judge {

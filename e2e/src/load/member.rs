@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
+use gikev2::Secret;
 use gikev2::crypto::digest::sha256;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::datagram::{with_marker, without_marker};
@@ -18,7 +19,7 @@ use gikev2::initiator::{
 use gikev2::rekey::RekeyError;
 use gikev2::rekey::receiver::{Received, Receiver};
 use gikev2::wire::{IdType, Identification, Spi};
-use gikev2::{Entropy, Secret};
+use runtime::entropy;
 use socket2::SockRef;
 use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, mpsc};
@@ -32,14 +33,6 @@ const PAUSE: Duration = Duration::from_millis(500);
 thread_local! {
     /// Where datagrams are read to: one for each thread, because one for each member would cost 64 KiB of each.
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; LONGEST]);
-}
-
-struct Kernel;
-
-impl Entropy for Kernel {
-    fn fill(&mut self, out: &mut [u8]) {
-        runtime::entropy::fill(out);
-    }
 }
 
 /// What a member tells about itself.
@@ -154,7 +147,13 @@ impl Member {
             return;
         };
         self.began = runtime::clock::now();
-        let initiator = Initiator::new(config, self.local, self.server, self.began, &mut Kernel);
+        let initiator = Initiator::new(
+            config,
+            self.local,
+            self.server,
+            self.began,
+            &mut entropy::fill,
+        );
         self.initiator = Some(initiator);
         loop {
             self.flush(false);
@@ -186,7 +185,7 @@ impl Member {
     fn timeout(&mut self) {
         let now = runtime::clock::now();
         if let Some(initiator) = &mut self.initiator {
-            initiator.handle_timeout(now, &mut Kernel);
+            initiator.handle_timeout(now, &mut entropy::fill);
         }
         if let Some(receiver) = &mut self.receiver {
             receiver.handle_timeout(now);
@@ -195,7 +194,8 @@ impl Member {
         // A new request, which leaves with the next ones: it does not count as repeated.
         if self.again.take_if(|at| *at <= now).is_some() {
             let (parameters, initiator) = (self.parameters.clone(), self.initiator.as_mut());
-            let asked = initiator.is_some_and(|it| it.register(now, parameters, &mut Kernel));
+            let asked =
+                initiator.is_some_and(|it| it.register(now, parameters, &mut entropy::fill));
             if !asked {
                 self.give_up("refused, and the IKE SA is over".to_owned());
             }
@@ -224,7 +224,14 @@ impl Member {
         }
         let unix_seconds = runtime::clock::since_epoch().as_secs();
         if let Some(initiator) = &mut self.initiator {
-            initiator.handle_datagram(now, unix_seconds, self.local, remote, datagram, &mut Kernel);
+            initiator.handle_datagram(
+                now,
+                unix_seconds,
+                self.local,
+                remote,
+                datagram,
+                &mut entropy::fill,
+            );
         }
         self.events(now);
     }

@@ -7,7 +7,7 @@ use crate::support::{group, ip, tools, tshark};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
-use crate::support::ike::{SystemEntropy, one_key};
+use crate::support::ike::one_key;
 use aws_lc_rs::encoding::AsDer;
 use aws_lc_rs::signature::Ed25519KeyPair;
 use gikev2::crypto::signature::{PrivateKey, Signer};
@@ -21,6 +21,7 @@ use gikev2::wire::{
     KeyWrapId, PortRange, RekeySaPolicy, SaPolicy, TrafficSelector, Transform,
 };
 use gikev2::{Secret, Transmit};
+use runtime::entropy;
 
 const MEMBER: &str = "m-1.member.getvpn";
 const SERVER: &str = "ks-0.keyserver.getvpn";
@@ -99,11 +100,11 @@ fn register(
     config.fragment_size = fragment_size;
     let [local, remote] =
         [MEMBER_ADDRESS, SERVER_ADDRESS].map(|address| SocketAddr::from((address, 848)));
-    let mut member = Initiator::new(config, local, remote, now, &mut SystemEntropy);
+    let mut member = Initiator::new(config, local, remote, now, &mut entropy::fill);
     let mut config = responder::Config::new(Identification::fqdn(SERVER));
     config.pre_shared_keys = Some(one_key(MEMBER, KEY));
     config.fragment_size = fragment_size;
-    let mut server = Responder::new(config, now, &mut SystemEntropy);
+    let mut server = Responder::new(config, now, &mut entropy::fill);
 
     let mut packets = Vec::new();
     let mut carry = |Transmit {
@@ -128,7 +129,7 @@ fn register(
                 sent.remote,
                 sent.local,
                 &sent.payload,
-                &mut SystemEntropy,
+                &mut entropy::fill,
             );
         }
         while let Some(event) = server.poll_event() {
@@ -136,7 +137,7 @@ fn register(
             match event {
                 responder::Event::Registration { handle, .. } => {
                     server
-                        .accept(now, handle, grant(signer), &mut SystemEntropy)
+                        .accept(now, handle, grant(signer), &mut entropy::fill)
                         .expect("an open request");
                 }
                 other => panic!("{other:?}"),
@@ -151,7 +152,7 @@ fn register(
                 sent.remote,
                 sent.local,
                 &sent.payload,
-                &mut SystemEntropy,
+                &mut entropy::fill,
             );
         }
         if quiet {

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Instant;
 
-use crate::support::ike::{SystemEntropy, one_key};
+use crate::support::ike::one_key;
 use gikev2::Secret;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
@@ -20,6 +20,7 @@ use gikev2::wire::{
     Identification, KeyWrapId, PortRange, RekeySaPolicy, RekeySpi, SaPolicy, SequenceNumbersId,
     Spi, TrafficSelector, Transform,
 };
+use runtime::entropy;
 
 const PYTHON: &str = "/usr/bin/python3";
 const MEMBER: &str = "m-1.member.getvpn";
@@ -86,13 +87,13 @@ impl Ends {
         );
         let [local, remote] =
             [[10, 1, 0, 2], [172, 20, 0, 2]].map(|ip| SocketAddr::from((ip, 848)));
-        let member = Initiator::new(config, local, remote, now, &mut SystemEntropy);
+        let member = Initiator::new(config, local, remote, now, &mut entropy::fill);
         let mut config = responder::Config::new(Identification::fqdn(SERVER));
         config.pre_shared_keys = Some(one_key(MEMBER, KEY));
         Self {
             now,
             member,
-            server: Responder::new(config, now, &mut SystemEntropy),
+            server: Responder::new(config, now, &mut entropy::fill),
             ike_sa: None,
         }
     }
@@ -106,14 +107,14 @@ impl Ends {
                 quiet = false;
                 let (from, to) = (sent.local, sent.remote);
                 self.server
-                    .handle_datagram(now, 0, to, from, &sent.payload, &mut SystemEntropy);
+                    .handle_datagram(now, 0, to, from, &sent.payload, &mut entropy::fill);
             }
             while let Some(event) = self.server.poll_event() {
                 quiet = false;
                 if let responder::Event::Registration { handle, .. } = event {
                     self.ike_sa = Some(handle.ike_sa());
                     self.server
-                        .accept(now, handle, grant(), &mut SystemEntropy)
+                        .accept(now, handle, grant(), &mut entropy::fill)
                         .expect("an open request");
                 }
             }
@@ -121,7 +122,7 @@ impl Ends {
                 quiet = false;
                 let (from, to) = (sent.local, sent.remote);
                 self.member
-                    .handle_datagram(now, 0, to, from, &sent.payload, &mut SystemEntropy);
+                    .handle_datagram(now, 0, to, from, &sent.payload, &mut entropy::fill);
                 said.push(sent.payload);
             }
             if quiet {
@@ -172,7 +173,7 @@ fn keys_of_an_inband_rekey_are_wrapped_with_the_key_of_the_ike_sa_and_there_is_n
     };
     let ike_sa = ends.ike_sa.expect("a registration");
     ends.server
-        .rekey_inband(ends.now, ike_sa, &content, &mut SystemEntropy)
+        .rekey_inband(ends.now, ike_sa, &content, &mut entropy::fill)
         .expect("sent");
     let said = ends.carry();
     let [message] = said.as_slice() else {

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use crate::support::endpoint::run_until;
-use crate::support::ike::{SystemEntropy, one_key};
+use crate::support::ike::one_key;
 use crate::support::namespaces::{Cable, OURS, THEIRS};
 use crate::support::pki::{Authority, Kind};
 use e2e::strongswan::Charon;
@@ -17,6 +17,7 @@ use gikev2::exchange::identity::IdentityPattern;
 use gikev2::initiator::{self, Initiator, InitiatorError, Purpose};
 use gikev2::responder::{self, Responder};
 use gikev2::wire::{IdType, Identification};
+use runtime::entropy;
 
 /// Who our key server, our member, and charon in either part are.
 const SERVER: &str = "ks-0.keyserver.getvpn";
@@ -125,7 +126,7 @@ fn charon_calls(
     Result<Identification, responder::RejectReason>,
 ) {
     let sockets = sockets(cable);
-    let mut server = Responder::new(config, Instant::now(), &mut SystemEntropy);
+    let mut server = Responder::new(config, Instant::now(), &mut entropy::fill);
     std::thread::scope(|scope| {
         let call = scope.spawn(|| {
             charon
@@ -216,7 +217,7 @@ fn we_call(cable: &Cable, credentials: Credentials) -> Result<Identification, In
         Purpose::ChildlessAuthentication,
     );
     let [local, remote] = [OURS, THEIRS].map(|address| SocketAddr::new(address, 500));
-    let mut member = Initiator::new(config, local, remote, Instant::now(), &mut SystemEntropy);
+    let mut member = Initiator::new(config, local, remote, Instant::now(), &mut entropy::fill);
     run_until(&mut member, &sockets, |event| match event {
         initiator::Event::Authenticated { peer } => ControlFlow::Break(Ok(peer)),
         initiator::Event::Failed(error) => ControlFlow::Break(Err(error)),

@@ -12,10 +12,10 @@ use gdoi::responder::{self, PreSharedKeys, Responder};
 use gdoi::wire::NotifyType;
 use gikev2::Secret;
 use gikev2::wire::Identification;
+use runtime::entropy;
 
 use crate::interop_strongswan::wait_for_log;
 use crate::support::endpoint::{run_until, unix_time};
-use crate::support::ike::SystemEntropy;
 use crate::support::namespaces::{self, Cable, INSIDE, OURS, THEIRS};
 use crate::support::pki::{Authority, Kind};
 use crate::support::tools;
@@ -162,7 +162,7 @@ secrets {{
         let behind_nat = self.translated == Some(OURS);
         let own = if behind_nat { INSIDE } else { OURS };
         let [local, remote] = [own, THEIRS].map(|address| SocketAddr::new(address, 500));
-        let mut member = Initiator::new(config, local, remote, Instant::now(), &mut SystemEntropy);
+        let mut member = Initiator::new(config, local, remote, Instant::now(), &mut entropy::fill);
         let sockets = [500, 4500].map(|port| self.cable.socket_at(own, port));
         let refusal = run_until(&mut member, &sockets, |event| match event {
             initiator::Event::Refused(refusal) => ControlFlow::Break(refusal),

@@ -3,6 +3,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use ipnet::{IpNet, Ipv4Subnets, Ipv6Subnets};
+
 use super::error::{ParseError, WriteError};
 use super::reader::Reader;
 use super::registry::TrafficSelectorType;
@@ -37,6 +39,32 @@ impl AddressRange {
         match address {
             IpAddr::V4(address) => Self::V4(address, address),
             IpAddr::V6(address) => Self::V6(address, address),
+        }
+    }
+
+    /// The addresses of a network.
+    pub fn network(network: IpNet) -> Self {
+        match network {
+            IpNet::V4(network) => Self::V4(network.network(), network.broadcast()),
+            IpNet::V6(network) => Self::V6(network.network(), network.broadcast()),
+        }
+    }
+
+    /// The fewest networks that make up exactly this range, in order.
+    pub fn networks(&self) -> Vec<IpNet> {
+        match *self {
+            Self::V4(first, last) => Ipv4Subnets::new(first, last, 0).map(IpNet::V4).collect(),
+            Self::V6(first, last) => Ipv6Subnets::new(first, last, 0).map(IpNet::V6).collect(),
+        }
+    }
+
+    /// `any`, an address, a network, or the first and the last address.
+    pub fn text(&self) -> String {
+        match self.networks().as_slice() {
+            _ if self.is_any() => "any".to_owned(),
+            [single] if self.start() == self.end() => single.addr().to_string(),
+            [network] => network.to_string(),
+            _ => format!("{}-{}", self.start(), self.end()),
         }
     }
 

@@ -4,12 +4,9 @@
 //! no rule matches is dropped. A fragment that does not show its ports is taken to match a rule to encrypt and not to match
 //! a rule to leave clear, whatever ports the rules name, so that doubt never ends unencrypted text (RFC 4301 §7).
 
-mod networks;
-
 use std::ops::RangeInclusive;
 
 pub use gikev2::wire::AddressRange;
-pub use networks::Networks;
 
 use crate::ip::Family;
 use crate::ip::flow::{Flow, number};

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use crds::member_config::{FlowEntry, Ports, Protocol};
 use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
-use gm_core::spd::{AddressRange, Networks, Selector};
+use gm_core::spd::{AddressRange, Selector};
 use ipnet::IpNet;
 
 /// The selectors these entries stand for: one per family and pair of port ranges.
@@ -21,9 +21,8 @@ fn of_entry(entry: &FlowEntry) -> Vec<Selector> {
     };
     let mut selectors = Vec::new();
     for &family in families {
-        let range = |network: Option<IpNet>| {
-            network.map_or(AddressRange::any(family), AddressRange::network)
-        };
+        let range =
+            |network: Option<IpNet>| network.map_or(family.addresses(), AddressRange::network);
         for source_ports in port_ranges(&entry.source_ports) {
             for destination_ports in port_ranges(&entry.destination_ports) {
                 selectors.push(Selector {

@@ -47,12 +47,12 @@ mod tests {
     use crate::control::report::Report;
     use crate::control::table::render;
     use gm_core::ip::Family;
-    use gm_core::spd::{AddressRange, Networks, Selector};
+    use gm_core::spd::{AddressRange, Selector};
 
     // GET VPN rows 101, 105
     #[test]
     fn both_parts_of_the_merged_list_are_shown_with_their_origin() {
-        let any = AddressRange::any(Family::V4);
+        let any = Family::V4.addresses();
         let ten = AddressRange::network("10.0.0.0/8".parse().expect("a network"));
         let entry = |origin, treatment, selector| PlanEntry {
             origin,

@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 
 use gm_core::esp::Spi;
 use gm_core::ip::header::Header;
+use runtime::lock;
 
 use super::sockets::Sockets;
 use crate::guard::{GuardError, TableFamily, diversion_mark, nft, remove_table, without};
-use crate::lock;
 
 /// Octets of the longest packet that is taken past the stack.
 pub(super) const LONGEST: usize = 2047;

@@ -11,6 +11,7 @@ use gm_core::offenders::Offender;
 pub use gm_core::sad::InstallError;
 use gm_core::sad::{Installed, Queues, Registry, Totals, WindowUsage};
 use gm_core::{DataPlane, DropReason};
+use runtime::lock;
 use tokio::sync::mpsc;
 
 use super::aead::Provider;
@@ -22,7 +23,6 @@ use super::sending::Sender;
 use super::shared::{MulticastCopies, Shared};
 use super::sockets::Sockets;
 use super::{Config, StartError, link_local, sys};
-use crate::lock;
 
 /// Replay windows kept at most, of [`gm_core::sad::ReplayTable::OCTETS`] each.
 const MOST_SENDERS: usize = 65_536;

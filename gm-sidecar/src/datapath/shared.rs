@@ -10,8 +10,7 @@ use gm_core::drop_reason::DropCounters;
 use gm_core::offenders::{Offender, Offenders};
 use gm_core::sad::{Installed, PathReport, Queues, ReplayWindows, Totals, TrafficCounters};
 use nix::sys::eventfd::{EfdFlags, EventFd};
-
-use crate::lock;
+use runtime::lock;
 
 /// Reports of routers that wait for a thread at most.
 const MOST_REPORTS: usize = 64;

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
-use gm_core::spd::{AddressRange, Networks, Selector};
+use gm_core::spd::{AddressRange, Selector};
 
 use super::{BYPASS, EXPOSED, Guard, UNMATCHED, clear, fragments, icmp_errors, table, without};
 

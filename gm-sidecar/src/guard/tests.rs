@@ -3,7 +3,7 @@ use std::time::{Duration, Instant};
 use super::*;
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
-use gm_core::spd::{AddressRange, Networks, Selector};
+use gm_core::spd::{AddressRange, Selector};
 
 use crate::own_network::{in_own_network, ip, is_root};
 
@@ -76,7 +76,7 @@ fn open_plan() -> TrafficPlan {
 }
 
 fn closed_plan() -> TrafficPlan {
-    let mut ssh = Selector::between(AddressRange::any(Family::V4), AddressRange::any(Family::V4));
+    let mut ssh = Selector::between(Family::V4.addresses(), Family::V4.addresses());
     ssh.protocol = Some(6);
     ssh.source_ports = 22..=22;
     TrafficPlan::before_registration(true, vec![ssh])

@@ -6,7 +6,7 @@
 
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::TrafficPlan;
-use gm_core::spd::{AddressRange, Networks, Selector};
+use gm_core::spd::{AddressRange, Selector};
 use ipnet::IpNet;
 
 use super::routing_plan::{
@@ -68,7 +68,7 @@ pub(super) fn add_routes(wanted: &mut RoutingPlan, plan: &TrafficPlan, names: &N
     }
     for family in [Family::V4, Family::V6] {
         for network in destinations(host, family) {
-            let all = AddressRange::any(family);
+            let all = family.addresses();
             let selector = Selector::between(all, AddressRange::network(network));
             wanted.add_tunnel_routes(&selector, names, host);
         }

@@ -7,7 +7,6 @@
 use gm_core::ip::protocol::UDP;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{Origin, TrafficPlan, Treatment};
-use gm_core::spd::Networks;
 
 use super::routing_plan::{Host, MAIN_TABLE, Names, Rule};
 use super::transit::ESP_IN_UDP_PORT;
@@ -52,7 +51,7 @@ mod tests {
 
     #[test]
     fn a_gateway_hands_registrations_on_to_the_key_server_that_its_own_list_names() {
-        let any = AddressRange::any(Family::V4);
+        let any = Family::V4.addresses();
         let key_server = AddressRange::network("172.20.0.2/32".parse().expect("a network"));
         let entry = |origin, source, source_ports| PlanEntry {
             origin,

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
-use gm_core::spd::{AddressRange, Networks, Selector};
+use gm_core::spd::{AddressRange, Selector};
 
 use super::*;
 use crate::own_network::{in_own_network, ip};

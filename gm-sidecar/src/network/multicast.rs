@@ -10,7 +10,7 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use gm_core::member::traffic_plan::TrafficPlan;
-use gm_core::spd::{AddressRange, Networks};
+use gm_core::spd::AddressRange;
 use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
 /// A rule that names no more groups than this has them joined at once, before any application.

@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::TrafficPlan;
-use gm_core::spd::{Networks, Selector};
+use gm_core::spd::Selector;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::ways::Ways;

@@ -1,7 +1,7 @@
 use super::*;
 use crate::network::ways::Way;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
-use gm_core::spd::{AddressRange, Networks};
+use gm_core::spd::AddressRange;
 
 const PROTECT: Treatment = Treatment::Protect {
     outbound: true,

@@ -3,7 +3,6 @@
 use gm_core::ip::Family;
 use gm_core::ip::protocol::{ESP, UDP};
 use gm_core::member::traffic_plan::TrafficPlan;
-use gm_core::spd::Networks;
 use ipnet::IpNet;
 
 use super::routing_plan::{Host, MAIN_TABLE, Names, Route, RouteKind, RoutingPlan, Rule};

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
+use runtime::lock;
 
 use super::chain::Chain;
 use super::member::{self, KEYS};
@@ -19,7 +20,6 @@ use super::{
     Answer, DIRECTORY, Request, Sandbox, ask, changes, is_id, member_directories, removal, socket,
 };
 use crate::cli::NodeAgentArguments;
-use crate::lock;
 
 /// Longest request.
 const LONGEST: u64 = 64 << 10;

@@ -12,12 +12,12 @@ use crds::pod as place;
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use runtime::lock;
 use serde_json::Value;
 
 use super::networks::enter;
 use super::{Answer, Sandbox, control_socket, member_directories};
 use crate::control::client;
-use crate::lock;
 use crate::pod::probe::{Probe, ask};
 use crate::privileges;
 

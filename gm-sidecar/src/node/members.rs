@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use crds::node_member::PodName;
 use crds::pod as place;
+use runtime::lock;
 
 use super::member::{self, KEYS, Member, Progress};
 use super::{Sandbox, member_directories, networks};
 use crate::config::NetworkConfig;
-use crate::lock;
 
 /// Members of the agent before that are replaced at the same time: each waits for a processor while its pod's rules are changed.
 const AT_ONCE: usize = 4;

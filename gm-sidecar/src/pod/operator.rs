@@ -16,8 +16,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper_util::rt::TokioIo;
 use runtime::pem;
-use rustls::client::WebPkiServerVerifier;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -218,25 +217,15 @@ fn marked(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
 
 /// Believes who has a certificate of one of the authorities in `listed`, in PEM, as far as `trust` covers them.
 fn tls(listed: &str, trust: &Trust) -> Result<Arc<ClientConfig>, Box<dyn Error>> {
-    let mut roots = RootCertStore::empty();
-    for certificate in pem::certificates(listed.as_bytes(), place::TRUST_FILE)? {
-        if trust.covers(&certificate) {
-            roots.add(certificate)?;
-        }
-    }
+    let mut roots = pem::certificates(listed.as_bytes(), place::TRUST_FILE)?;
+    roots.retain(|certificate| trust.covers(certificate));
     if roots.is_empty() && !trust.authorities.is_empty() {
         return Err(
             "none of these authorities is the operator's that this pod was made for; if the operator was installed again, create the pod again"
                 .into(),
         );
     }
-    let provider = runtime::tls::provider();
-    let verifier =
-        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build()?;
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])?
-        .with_webpki_verifier(verifier)
-        .with_no_client_auth();
+    let config = runtime::tls::client_trusting(roots)?.with_no_client_auth();
     Ok(Arc::new(config))
 }
 

@@ -17,8 +17,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use runtime::clock;
+use runtime::entropy;
 
-use super::{Runner, SystemEntropy, sleep_until};
+use super::{Runner, sleep_until};
 use crate::datapath::{Files, Handle};
 use crate::network::Position;
 
@@ -99,7 +100,7 @@ impl Runner {
             tokio::select! {
                 arrival = self.ike.receive() => self.handle_arrival(&arrival),
                 () = sleep_until(Some(due)) => {
-                    self.member.handle_timeout(clock::now(), &mut SystemEntropy);
+                    self.member.handle_timeout(clock::now(), &mut entropy::fill);
                 }
             }
         };

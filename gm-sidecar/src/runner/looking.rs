@@ -7,8 +7,9 @@ use gm_core::DropReason;
 use gm_core::member::Sealed;
 use nix::time::{ClockId, clock_gettime};
 use runtime::clock;
+use runtime::entropy;
 
-use super::{Runner, SystemEntropy};
+use super::Runner;
 use crate::guard::{Change, RuleEvents};
 use crate::network::NetworkEvents;
 use crate::{messages, or_never};
@@ -141,7 +142,7 @@ impl Runner {
             };
             // Without a route there is no other address either.
             if let Ok(found) = self.network.source_towards(key_server.ip(), from).await {
-                membership.handle_own_address(clock::now(), found, &mut SystemEntropy);
+                membership.handle_own_address(clock::now(), found, &mut entropy::fill);
             }
         }
     }
@@ -169,7 +170,7 @@ impl Runner {
             now,
             refused,
             counters.totals.received_packets,
-            &mut SystemEntropy,
+            &mut entropy::fill,
         );
         let sealed: Vec<_> = used
             .iter()

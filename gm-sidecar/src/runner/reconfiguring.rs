@@ -1,8 +1,9 @@
 //! A new configuration while traffic flows.
 
 use runtime::clock;
+use runtime::entropy;
 
-use super::{Runner, SystemEntropy, Update};
+use super::{Runner, Update};
 use crate::config::Config;
 use crate::{network_policies, services};
 
@@ -57,7 +58,7 @@ impl Runner {
             config.failure_mode,
             config.clear_before_registration(),
             clock::now(),
-            &mut SystemEntropy,
+            &mut entropy::fill,
         );
         for membership in self.member.memberships_mut() {
             if made_anew.contains(&membership.group_id()) {

@@ -112,8 +112,8 @@ fn entries_of(rule: &Rule, action: AccessAction) -> impl Iterator<Item = AccessE
                 .map(move |destination_ports| AccessEntry {
                     action,
                     protocol: rule.protocol.unwrap_or(0),
-                    source: range(&rule.source),
-                    destination: range(&rule.destination),
+                    source: AddressRange::network(rule.source),
+                    destination: AddressRange::network(rule.destination),
                     source_ports,
                     destination_ports,
                 })
@@ -137,14 +137,7 @@ fn selector(protocol: u8, network: &IpNet, ports: &[(u16, u16)]) -> TrafficSelec
     TrafficSelector {
         protocol,
         ports: covering.unwrap_or(PortRange::ANY),
-        addresses: range(network),
-    }
-}
-
-fn range(network: &IpNet) -> AddressRange {
-    match network {
-        IpNet::V4(network) => AddressRange::V4(network.network(), network.broadcast()),
-        IpNet::V6(network) => AddressRange::V6(network.network(), network.broadcast()),
+        addresses: AddressRange::network(*network),
     }
 }
 
@@ -155,7 +148,7 @@ fn covering(networks: &mut dyn Iterator<Item = &IpNet>, family: u8) -> AddressRa
         AddressRange::ANY_V6
     };
     networks
-        .map(range)
+        .map(|network| AddressRange::network(*network))
         .reduce(|a, b| {
             AddressRange::new(a.start().min(b.start()), a.end().max(b.end())).unwrap_or(any)
         })
@@ -236,7 +229,7 @@ mod tests {
         let (source, destination) = selectors(&single, 4);
         assert_eq!(
             source.addresses,
-            range(&"10.1.0.0/16".parse().expect("a network"))
+            AddressRange::network("10.1.0.0/16".parse().expect("a network"))
         );
         assert_eq!(
             (destination.protocol, destination.ports),

@@ -102,7 +102,7 @@ impl Source {
                 Some(renewed)
             }
             Err(error) => {
-                let words = error.with_causes();
+                let words = runtime::causes(&error);
                 if self.refused.as_ref() != Some(&words) {
                     tracing::warn!(
                         r#use = self.purpose,

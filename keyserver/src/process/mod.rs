@@ -84,21 +84,6 @@ impl ProcessError {
             }
         }
     }
-
-    /// The message with those of its causes, in one line.
-    pub fn with_causes(&self) -> String {
-        let mut text = self.to_string();
-        let mut cause = std::error::Error::source(self);
-        while let Some(error) = cause {
-            let words = error.to_string();
-            if !text.contains(&words) {
-                text.push_str(": ");
-                text.push_str(&words);
-            }
-            cause = error.source();
-        }
-        text
-    }
 }
 
 /// Runs the key server of the configuration at `path` until a signal or a failure ends it.

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use runtime::lock;
+
 use crate::raft_types::{Incarnation, SigningKeys};
-use crate::shared::locked;
 
 /// How long one is remembered after its last word. It speaks about twice a second.
 const REMEMBERED: Duration = Duration::from_secs(30);
@@ -34,7 +35,7 @@ pub struct ForeignPeers {
 impl ForeignPeers {
     /// `foreign_peer` was refused at `now`. Whether that is news.
     pub(super) fn note(&self, now: Instant, foreign_peer: ForeignPeer) -> bool {
-        let mut refused = locked(&self.refused);
+        let mut refused = lock(&self.refused);
         refused.retain(|_, (at, _)| fresh(now, *at));
         let known = refused
             .get(&foreign_peer.name)
@@ -47,7 +48,7 @@ impl ForeignPeers {
 
     /// Those that were refused lately, by name.
     pub fn recent(&self, now: Instant) -> Vec<ForeignPeer> {
-        let refused = locked(&self.refused);
+        let refused = lock(&self.refused);
         let recent = refused.values().filter(|(at, _)| fresh(now, *at));
         recent
             .map(|(_, foreign_peer)| foreign_peer.clone())

@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use runtime::lock;
+
 use crate::raft_types::{Incarnation, KeyServerNode};
-use crate::shared::locked;
 
 /// How long a caller is remembered after its last word. It speaks about twice a second.
 const REMEMBERED: Duration = Duration::from_secs(10);
@@ -34,7 +35,7 @@ struct Inner {
 impl JoinRequests {
     /// `node` asked at `now`.
     pub(crate) fn note(&self, now: Instant, node: KeyServerNode) {
-        let mut inner = locked(&self.inner);
+        let mut inner = lock(&self.inner);
         inner.calls.retain(|_, (at, _)| fresh(now, *at));
         if inner.calls.len() < MOST || inner.calls.contains_key(&node.raft_address) {
             inner.calls.insert(node.raft_address, (now, node.name));
@@ -43,7 +44,7 @@ impl JoinRequests {
 
     /// Addresses and names of those that asked lately.
     pub(crate) fn recent(&self, now: Instant) -> Vec<(String, String)> {
-        let inner = locked(&self.inner);
+        let inner = lock(&self.inner);
         let recent = inner.calls.iter().filter(|(_, (at, _))| fresh(now, *at));
         recent
             .map(|(address, (_, name))| (address.clone(), name.clone()))
@@ -52,12 +53,12 @@ impl JoinRequests {
 
     /// A key server of a formed group asked who this one is.
     pub(crate) fn heard_formed(&self, now: Instant, incarnation: Incarnation) {
-        locked(&self.inner).formed = Some((now, incarnation));
+        lock(&self.inner).formed = Some((now, incarnation));
     }
 
     /// The formed group that spoke to this key server, if one did lately. One whose last volume was deleted does so no more.
     pub(crate) fn formed(&self, now: Instant) -> Option<Incarnation> {
-        let (at, incarnation) = locked(&self.inner).formed?;
+        let (at, incarnation) = lock(&self.inner).formed?;
         (now.saturating_duration_since(at) < FORMED_REMEMBERED).then_some(incarnation)
     }
 }

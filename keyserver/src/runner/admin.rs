@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use crds::admin::error::{ErrorBody, ErrorCode};
 use keyserver_core::server::{AdminAnswer, AdminError, AdminRequest, AdminTicket};
+use runtime::entropy;
 use tokio::sync::{mpsc, oneshot};
 
-use super::entropy::KernelEntropy;
 use super::{Links, Runner};
 use crate::raft::Role;
 
@@ -86,7 +86,7 @@ impl Runner {
     fn change(&mut self, links: &Links, request: AdminRequest) -> oneshot::Receiver<Outcome> {
         let (reply, outcome) = oneshot::channel();
         let now = runtime::clock::now();
-        match self.core.handle_admin(now, request, &mut KernelEntropy) {
+        match self.core.handle_admin(now, request, &mut entropy::fill) {
             Ok(ticket) => drop(self.pending.insert(ticket, reply)),
             Err(error) => drop(reply.send(Err(error.to_body(links.primary_admin_address())))),
         }

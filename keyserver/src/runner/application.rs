@@ -3,9 +3,9 @@
 use keyserver_core::error::CodecError;
 use keyserver_core::server::KeyServer;
 use keyserver_core::state::command::Command;
+use runtime::entropy;
 use tokio::sync::{mpsc, oneshot};
 
-use super::entropy::KernelEntropy;
 use crate::raft::state_machine::{Application, ApplicationError};
 use crate::raft_types::{CommandOctets, OutcomeOctets, SnapshotOctets};
 
@@ -48,7 +48,7 @@ impl Application for RunnerApplication {
             ApplicationError::Command { index, cause }
         })?;
         let applied = self.run(move |core| {
-            core.handle_committed(runtime::clock::now(), index, &command, &mut KernelEntropy)
+            core.handle_committed(runtime::clock::now(), index, &command, &mut entropy::fill)
         });
         let outcome = applied.await?.encode().unwrap_or_default();
         Ok(OutcomeOctets::new(outcome))

@@ -15,14 +15,6 @@ use super::latency::StartTimes;
 use crate::messages;
 use crate::metrics::{Metrics, ReasonLabel, RegistrationResult, RekeyResult, ResultLabel, figure};
 
-/// An error and what caused it, in one line.
-fn chain(error: &dyn std::error::Error) -> String {
-    std::iter::successors(Some(error), |error| error.source())
-        .map(ToString::to_string)
-        .collect::<Vec<_>>()
-        .join(": ")
-}
-
 /// A signing key that has to be made.
 pub(super) struct SigningKeyWanted {
     pub(super) group_id: u32,
@@ -265,7 +257,7 @@ impl AuditLog {
         reason: &dyn std::error::Error,
     ) {
         self.rejected(label);
-        let cause = chain(reason);
+        let cause = runtime::causes(reason);
         if message.severity == Severity::Debug {
             tell!(message, %remote, identity, cause);
         } else if let Some(left_out) = self.rejections.admit(now) {

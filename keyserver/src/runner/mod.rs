@@ -7,7 +7,6 @@
 mod admin;
 mod application;
 mod audit;
-mod entropy;
 mod latency;
 mod replication;
 mod status;
@@ -19,6 +18,7 @@ use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::{self, KeyServer};
 use keyserver_core::state::State;
 use keyserver_core::state::command::CommandKey;
+use runtime::entropy;
 use runtime::standstill::Clocks;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::MissedTickBehavior;
@@ -38,7 +38,6 @@ use crate::shared::publish;
 use crate::signing_key;
 use crate::udp::{Datagram, Sockets};
 use audit::{AuditLog, SigningKeyWanted};
-use entropy::KernelEntropy;
 use volume::Volume;
 
 /// How long a proposal may wait for a majority before it is given back.
@@ -106,7 +105,7 @@ impl Runner {
             ends_with_certificate: config.authentication.expired_members == ExpiredMembers::Exclude,
             responder,
         };
-        let mut core = KeyServer::new(own, State::new(), now, unix_ms(), &mut KernelEntropy);
+        let mut core = KeyServer::new(own, State::new(), now, unix_ms(), &mut entropy::fill);
         credentials.routers.hand_to(&mut core);
         Self {
             core,
@@ -172,9 +171,9 @@ impl Runner {
                     Err(_) => return,
                 },
                 index = replication::held_by_all(&links.raft, self.core.awaits_replication()) => {
-                    self.core.handle_replicated(runtime::clock::now(), index, &mut KernelEntropy);
+                    self.core.handle_replicated(runtime::clock::now(), index, &mut entropy::fill);
                 }
-                () = until(deadline) => self.core.handle_timeout(runtime::clock::now(), &mut KernelEntropy),
+                () = until(deadline) => self.core.handle_timeout(runtime::clock::now(), &mut entropy::fill),
                 Some(key) = self.failed_proposals.receiver.recv() => {
                     self.core.handle_proposal_failed(runtime::clock::now(), &key);
                 }
@@ -215,7 +214,7 @@ impl Runner {
         self.metrics.primary.set(primary.into());
         self.metrics.quorum.set(quorum.into());
         self.core
-            .handle_role(runtime::clock::now(), role, term, &mut KernelEntropy);
+            .handle_role(runtime::clock::now(), role, term, &mut entropy::fill);
     }
 
     /// Whether this machine stood still shows in its clocks.
@@ -240,7 +239,7 @@ impl Runner {
                 datagram.local,
                 datagram.remote,
                 &datagram.octets,
-                &mut KernelEntropy,
+                &mut entropy::fill,
             );
         }
     }
@@ -311,7 +310,7 @@ impl Runner {
         let label = key.group.clone();
         if let Err(error) =
             self.core
-                .handle_signing_key(now, key.group_id, label, private_key, &mut KernelEntropy)
+                .handle_signing_key(now, key.group_id, label, private_key, &mut entropy::fill)
         {
             tracing::info!(group = key.group, %error, "discarding a generated signing key that is not needed");
         }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
 use openraft::storage::IOFlushed;
+use runtime::lock;
 use tokio::sync::{oneshot, watch};
 
 use super::database::{Change, Recovered, StoreFile};
@@ -22,7 +23,6 @@ use crate::raft_layout;
 use crate::raft_types::{
     Entry, Incarnation, LogId, NodeId, SnapshotMeta, SnapshotOctets, Types, Vote,
 };
-use crate::shared::locked;
 
 /// Handle on the open store; clones share it. The file is released when the last one is dropped.
 #[derive(Clone)]
@@ -210,7 +210,7 @@ impl Store {
         drop(memory);
         let shared = self.shared.memory.clone();
         let release = Box::new(move || {
-            let mut memory = locked(&shared);
+            let mut memory = lock(&shared);
             for index in indexes {
                 if memory
                     .pending
@@ -341,7 +341,7 @@ impl Store {
     }
 
     fn memory(&self) -> MutexGuard<'_, Memory> {
-        locked(&self.shared.memory)
+        lock(&self.shared.memory)
     }
 }
 

@@ -13,10 +13,10 @@ use gdoi::push::receiver::{Received, Receiver};
 use gikev2::Secret;
 use gikev2::wire::Identification;
 use nix::sys::signal::Signal;
+use runtime::entropy;
 use tokio::net::UdpSocket;
 
 use crate::support::cluster::PATIENCE;
-use crate::support::member::Kernel;
 use crate::support::process::{Processes, keyed, policy};
 
 /// A router on a real socket.
@@ -44,7 +44,7 @@ impl Router {
 
     async fn register(&self, config: Config, server: SocketAddr) -> Registration {
         let now = runtime::clock::now();
-        let mut initiator = Initiator::new(config, self.local, server, now, &mut Kernel);
+        let mut initiator = Initiator::new(config, self.local, server, now, &mut entropy::fill);
         loop {
             while let Some(transmit) = initiator.poll_transmit() {
                 let sent = self.socket.send_to(&transmit.payload, transmit.remote);
@@ -52,7 +52,7 @@ impl Router {
             }
             let now = runtime::clock::now();
             match initiator.poll_event() {
-                Some(Event::Policy(_)) => assert!(initiator.accept(now, 1, &mut Kernel)),
+                Some(Event::Policy(_)) => assert!(initiator.accept(now, 1, &mut entropy::fill)),
                 Some(Event::Registered(registration)) => return *registration,
                 Some(other) => panic!("{other:?}"),
                 None => {
@@ -60,10 +60,14 @@ impl Router {
                     let received = self.receive(due).await;
                     let now = runtime::clock::now();
                     match received {
-                        Some((octets, remote)) => {
-                            initiator.handle_datagram(now, self.local, remote, &octets, &mut Kernel)
-                        }
-                        None => initiator.handle_timeout(now, &mut Kernel),
+                        Some((octets, remote)) => initiator.handle_datagram(
+                            now,
+                            self.local,
+                            remote,
+                            &octets,
+                            &mut entropy::fill,
+                        ),
+                        None => initiator.handle_timeout(now, &mut entropy::fill),
                     }
                 }
             }

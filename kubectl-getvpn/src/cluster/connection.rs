@@ -11,7 +11,7 @@ use kube::{Api, Client, Config, Resource};
 use runtime::patience::Patience;
 use serde::de::DeserializeOwned;
 
-use super::error::{ClusterError, causes};
+use super::error::ClusterError;
 use crate::cli::ClusterArguments;
 
 /// A kind whose objects are in namespaces.
@@ -130,7 +130,7 @@ impl Connection {
 }
 
 fn no_cluster(error: &dyn std::error::Error) -> ClusterError {
-    ClusterError::NoCluster(causes(error))
+    ClusterError::NoCluster(runtime::causes(error))
 }
 
 /// The kubeconfig that a choice means; `None` when there is none. As for kubectl, a file that `KUBECONFIG` lists need not be

@@ -65,29 +65,14 @@ pub enum ClusterError {
 pub(crate) fn words(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => crds::answer::words(status),
-        kube::Error::Service(error) => causes(error.as_ref()),
-        other => causes(other),
+        kube::Error::Service(error) => runtime::causes(error.as_ref()),
+        other => runtime::causes(other),
     }
 }
 
 /// Whether the API server refuses for lack of a permission.
 pub(crate) fn is_forbidden(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 403)
-}
-
-/// An error with its causes, each of them once.
-pub(crate) fn causes(error: &dyn std::error::Error) -> String {
-    let mut message = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        let words = error.to_string();
-        if !message.contains(&words) {
-            message.push_str(": ");
-            message.push_str(&words);
-        }
-        cause = error.source();
-    }
-    message
 }
 
 impl ClusterError {
@@ -142,7 +127,7 @@ impl ClusterError {
     pub(crate) fn key_servers(group: &str, error: &ClientError) -> Self {
         Self::KeyServers {
             group: group.to_owned(),
-            message: causes(error),
+            message: runtime::causes(error),
         }
     }
 }

@@ -13,9 +13,8 @@ use kube::api::{Api, ListParams};
 use operator_core::key_server::build::ADMIN_PORT;
 use operator_core::{labels, names};
 use runtime::pem;
-use rustls::client::WebPkiServerVerifier;
+use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use rustls::{ClientConfig, RootCertStore};
 
 use super::connection::Connection;
 use super::error::{ClusterError, is_forbidden};
@@ -182,21 +181,11 @@ async fn credentials(
     };
     let certificates =
         |name| pem::certificates(entry(name)?, name).map_err(|error| unusable(&error));
-    let mut roots = RootCertStore::empty();
-    for certificate in certificates("ca.crt")? {
-        roots.add(certificate).map_err(|error| unusable(&error))?;
-    }
+    let trusted = certificates("ca.crt")?;
     let chain = certificates("tls.crt")?;
     let key = pem::private_key(entry("tls.key")?, "tls.key").map_err(|error| unusable(&error))?;
-    let provider = runtime::tls::provider();
-    let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone())
-        .build()
-        .map_err(|error| unusable(&error))?;
-    ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|error| unusable(&error))?
-        .with_webpki_verifier(verifier)
-        .with_client_auth_cert(chain, key)
+    runtime::tls::client_trusting(trusted)
+        .and_then(|client| client.with_client_auth_cert(chain, key))
         .map(Arc::new)
         .map_err(|error| unusable(&error))
 }

@@ -19,6 +19,7 @@ use operator_core::group_member::status::{Facts, PODS_STARTING, REGISTERED, stat
 use operator_core::injection::{Circumstances, admits_pods, allowed};
 use operator_core::labels;
 use operator_core::selection::{Selectors, belongs};
+use runtime::lock;
 
 use super::worker::Worker;
 use crate::back_off::about;
@@ -26,7 +27,6 @@ use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::Error;
 use crate::node_agents::running_pods::{is_on_node, join};
-use crate::shared::lock;
 use crate::status::{self, now};
 use crate::unmarked::Pods;
 

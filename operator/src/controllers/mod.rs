@@ -182,7 +182,7 @@ async fn control<K: Kind, F>(
                 span.set("getvpn.name", meta.name.clone().unwrap_or_default());
                 span.set("getvpn.outcome", outcome);
                 if let Err(error) = &result {
-                    span.fail(with_causes(error));
+                    span.fail(runtime::causes(error));
                 }
             });
             result
@@ -195,7 +195,7 @@ async fn control<K: Kind, F>(
             kind,
             namespace = meta.namespace,
             name = meta.name,
-            error = with_causes(error),
+            error = runtime::causes(error),
             again_in_seconds = pause.as_secs_f64(),
             "reconciling an object failed"
         );
@@ -219,21 +219,6 @@ fn pause(error: &Error, back_off: Duration) -> Duration {
 /// Names an object among all kinds.
 fn key(kind: &str, object: &impl Kind) -> u64 {
     store::hash((kind, &object.meta().namespace, &object.meta().name))
-}
-
-/// An error with its causes, in one line.
-fn with_causes(error: &Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = std::error::Error::source(error);
-    while let Some(error) = cause {
-        let words = error.to_string();
-        if !text.contains(&words) {
-            text.push_str(": ");
-            text.push_str(&words);
-        }
-        cause = error.source();
-    }
-    text
 }
 
 #[cfg(test)]

@@ -9,11 +9,11 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use futures::Stream;
 use kube::ResourceExt;
 use kube::runtime::reflector::ObjectRef;
+use runtime::lock;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::api::Kind;
-use crate::shared::lock;
 use crate::stores::Stores;
 
 /// The receiving end of a queue.

@@ -8,6 +8,7 @@ use crds::v1alpha1::EvictedStatus;
 use operator_core::events::Notice;
 use operator_core::key_server::admission::Admission;
 use operator_core::key_server::inputs::Defaults;
+use runtime::lock;
 
 use super::queue::Queues;
 use crate::api::Kind;
@@ -18,7 +19,6 @@ use crate::key_servers::KeyServers;
 use crate::messages;
 use crate::observations::Observations;
 use crate::secrets::Secrets;
-use crate::shared::lock;
 
 /// What the controllers share.
 pub(super) struct Worker {

@@ -12,13 +12,13 @@ use kube::runtime::watcher;
 use kube::{Client, ResourceExt};
 use operator_core::bypass_pods::{Labels, Question, questions};
 use operator_core::group_member::pods::{addresses, has_ended};
+use runtime::lock;
 use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::JoinSet;
 
 use super::changes::{Changes, TOGETHER, pod_changes};
 use crate::context::Context;
-use crate::shared::lock;
 use crate::store::{self, Objects};
 
 /// The label that every namespace has, with its name.

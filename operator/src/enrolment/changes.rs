@@ -10,11 +10,11 @@ use operator_core::group_member::pods::has_ended;
 use operator_core::labels;
 use operator_core::node_context::{place, probe_sources};
 use operator_core::services::{Candidate, SERVICE_NAME};
+use runtime::lock;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::api::Kind;
-use crate::shared::lock;
 use crate::store::{self, Objects, Touch};
 use crate::stores::Stores;
 

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use crds::enrolment::{GroupReport, MemberReport};
 use crds::node_member::PodName;
 use k8s_openapi::api::core::v1::Pod;
+use runtime::lock;
 use runtime::message::Message;
 
 use super::Refused;
 use super::caller::Caller;
 use crate::events::Events;
 use crate::messages::{NOT_ENROLLED, NOT_REGISTERED};
-use crate::shared::lock;
 
 /// How long a pod is refused or waits before that is news: the first moments of a pod are no trouble.
 const PATIENCE: Duration = Duration::from_secs(4);

@@ -8,12 +8,12 @@ use std::time::Duration;
 use crds::v1alpha1::GroupMember;
 use kube::api::ListParams;
 use kube::{Api, Client};
+use runtime::lock;
 use tokio::sync::{Mutex as Turn, Semaphore};
 use tokio::time::Instant;
 
 use crate::fetch::Namespace;
 use crate::judged::Judged;
-use crate::shared::lock;
 
 /// Time between the beginnings of two lists of one namespace.
 const PAUSE: Duration = Duration::from_secs(1);

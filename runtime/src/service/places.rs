@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::task::AbortHandle;
 
@@ -64,7 +64,7 @@ impl Places {
     }
 
     fn open(&self) -> MutexGuard<'_, Vec<Place>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        crate::lock(&self.open)
     }
 
     /// Sees to a place for a connection from `source`: answers whether there is one, and whether that took something from

@@ -1,6 +1,6 @@
 //! Lines of the log that anybody can cause: one a second is written, however many there are.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// Time between two lines.
@@ -19,7 +19,7 @@ struct Lines {
 impl Seldom {
     /// Asks for one more line at `now`. When it may be written, the answer is how many were left out since the last one.
     pub fn admit(&self, now: Instant) -> Option<u64> {
-        let mut lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = crate::lock(&self.0);
         let soon = |last: Instant| now.saturating_duration_since(last) < PAUSE;
         if lines.last.is_some_and(soon) {
             lines.left_out = lines.left_out.saturating_add(1);

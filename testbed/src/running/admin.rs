@@ -73,7 +73,7 @@ impl Admin {
         self.attempt(key_servers, limit, request)?
             .map_err(|error| LabError::Admin {
                 node: Vec::from_iter(names).join(", "),
-                message: chain(&error),
+                message: runtime::causes(&error),
             })
     }
 
@@ -135,10 +135,10 @@ impl Admin {
                 request(client).await
             })? {
                 Ok(answer) => Ok(Look::Done(answer)),
-                Err(error) if did_nothing(&error) => Ok(Look::NotYet(chain(&error))),
+                Err(error) if did_nothing(&error) => Ok(Look::NotYet(runtime::causes(&error))),
                 Err(error) => Err(LabError::Admin {
                     node: names.join(", "),
-                    message: chain(&error),
+                    message: runtime::causes(&error),
                 }),
             }
         })
@@ -158,10 +158,4 @@ fn did_nothing(error: &ClientError) -> bool {
         | ClientError::TimedOut { .. }
         | ClientError::Answer { .. } => false,
     }
-}
-
-/// An error with all its causes, as one sentence.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
-    let causes = std::iter::successors(Some(error), |error| error.source());
-    Vec::from_iter(causes.map(ToString::to_string)).join(": ")
 }

@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 
 use processes::{ProcessRecord, inside};
 
-use super::admin::{self, Admin};
+use super::admin::Admin;
 use super::control;
 use super::down;
 use super::error::LabError;
@@ -280,9 +280,9 @@ pub(super) fn push_policy(
             Ok(status) => Ok(Look::Done(status)),
             Err(error) if is_refusal(&error) => Err(LabError::Admin {
                 node: group.key_servers.join(", "),
-                message: admin::chain(&error),
+                message: runtime::causes(&error),
             }),
-            Err(error) => Ok(Look::NotYet(admin::chain(&error))),
+            Err(error) => Ok(Look::NotYet(runtime::causes(&error))),
         }
     })?;
     progress.done(&format!("accepted, revision {}", accepted.policy_revision));
@@ -309,7 +309,7 @@ fn wait_keys(
                 Look::NotYet("there are none yet".to_owned())
             }
             Ok(status) => Look::Done(status.traffic_keys.len()),
-            Err(error) => Look::NotYet(admin::chain(&error)),
+            Err(error) => Look::NotYet(runtime::causes(&error)),
         })
     })?;
     progress.done(&format!("made: {keys} traffic keys"));

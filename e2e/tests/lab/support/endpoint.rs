@@ -8,8 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use gikev2::Transmit;
 use gikev2::initiator::Initiator;
 use gikev2::responder::Responder;
-
-use super::ike::SystemEntropy;
+use runtime::entropy;
 
 /// Longest wait for anything.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -35,11 +34,11 @@ macro_rules! end {
                     local,
                     remote,
                     datagram,
-                    &mut SystemEntropy,
+                    &mut entropy::fill,
                 );
             }
             fn tick(&mut self) {
-                self.handle_timeout(Instant::now(), &mut SystemEntropy);
+                self.handle_timeout(Instant::now(), &mut entropy::fill);
             }
             fn transmit(&mut self) -> Option<Transmit> {
                 self.poll_transmit()

@@ -1,17 +1,8 @@
 //! What an end of IKE takes from its owner: random octets, and the key of its only peer.
 
+use gikev2::Secret;
 use gikev2::exchange::authentication::PreSharedKeys;
 use gikev2::wire::Identification;
-use gikev2::{Entropy, Secret};
-
-/// The operating system's random octets.
-pub(crate) struct SystemEntropy;
-
-impl Entropy for SystemEntropy {
-    fn fill(&mut self, out: &mut [u8]) {
-        aws_lc_rs::rand::fill(out).expect("the system has random octets");
-    }
-}
 
 struct OneKey {
     peer: Identification,

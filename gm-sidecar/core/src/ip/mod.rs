@@ -16,6 +16,8 @@ pub mod virtio;
 
 use std::net::IpAddr;
 
+use gikev2::wire::AddressRange;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
     /// IPv4.
@@ -29,6 +31,13 @@ impl Family {
         match address {
             IpAddr::V4(_) => Self::V4,
             IpAddr::V6(_) => Self::V6,
+        }
+    }
+
+    pub fn addresses(self) -> AddressRange {
+        match self {
+            Self::V4 => AddressRange::ANY_V4,
+            Self::V6 => AddressRange::ANY_V6,
         }
     }
 }

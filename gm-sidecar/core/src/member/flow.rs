@@ -8,7 +8,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use crate::ip::Family;
-use crate::spd::{AddressRange, Networks, Selector};
+use crate::spd::{AddressRange, Selector};
 
 pub const ANY_PORT: RangeInclusive<u16> = 0..=u16::MAX;
 
@@ -117,7 +117,7 @@ mod tests {
             networks,
             ["10.0.0.1/32", "10.0.0.2/31", "10.0.0.4/31", "10.0.0.6/32"]
         );
-        assert_eq!(AddressRange::any(Family::V6).networks().len(), 1);
+        assert_eq!(Family::V6.addresses().networks().len(), 1);
     }
 
     #[test]
@@ -131,7 +131,7 @@ mod tests {
             AddressRange::new("10.0.0.2".parse().expect("address"), v4),
             None
         );
-        assert!(!AddressRange::any(Family::V4).contains(v6));
+        assert!(!Family::V4.addresses().contains(v6));
         assert!(range("10.0.0.0", "224.0.0.0").touches_multicast());
         assert!(!range("10.0.0.0", "223.255.255.255").touches_multicast());
     }

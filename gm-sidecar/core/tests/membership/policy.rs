@@ -12,7 +12,7 @@ use gm_core::data_plane::Direction;
 use gm_core::esp::SenderId;
 use gm_core::member::MemberEventKind;
 use gm_core::member::traffic_plan::{Origin, Treatment};
-use gm_core::spd::{Action, AddressRange, Networks, Selector};
+use gm_core::spd::{Action, AddressRange, Selector};
 
 use super::group::{Extra, deny, permit};
 use super::world::{World, settings};

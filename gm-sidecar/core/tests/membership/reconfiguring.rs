@@ -15,7 +15,7 @@ use gm_core::data_plane::Direction;
 use gm_core::ip::Family;
 use gm_core::member::traffic_plan::Origin;
 use gm_core::member::{GroupSettings, MemberEventKind, Reconfigured, RegistrationReason};
-use gm_core::spd::{AddressRange, Networks, Selector};
+use gm_core::spd::Selector;
 
 use super::world::{World, server_address, settings};
 
@@ -24,7 +24,7 @@ fn seconds(count: u64) -> Duration {
 }
 
 fn flow() -> Selector {
-    let any = AddressRange::any(Family::V4);
+    let any = Family::V4.addresses();
     Selector {
         protocol: Some(6),
         source_ports: 8080..=8080,

@@ -8,7 +8,7 @@ use gm_core::data_plane::AntiReplay;
 use gm_core::esp::Encapsulation;
 use gm_core::esp::Numbers;
 use gm_core::member::traffic_plan::{Origin, Treatment};
-use gm_core::spd::{Action, Networks};
+use gm_core::spd::Action;
 
 use super::group::Extra;
 use super::policy::{BOTH, treatments};

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use runtime::lock;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -17,7 +18,6 @@ use zeroize::Zeroizing;
 use super::frame::{self, Answer, Body, Frame, FrameError, Refusal, Request};
 use super::meter::Meter;
 use crate::raft_types::NodeId;
-use crate::shared::locked;
 use crate::storage::Identity;
 
 /// How long a peer may leave requests without any answer before the connection is closed.
@@ -136,12 +136,12 @@ impl Connection {
         let frame = Frame::new(own, target, id, Body::Request(Box::new(request)));
         let octets = frame::encode(&frame).map_err(|error| CallError::Closed(error.to_string()))?;
         let (sender, answer) = oneshot::channel();
-        locked(&self.shared.waiting).insert(id, sender);
+        lock(&self.shared.waiting).insert(id, sender);
         let _forget = Forget {
             shared: &self.shared,
             id,
         };
-        locked(&self.shared.silent_since).get_or_insert_with(runtime::clock::now);
+        lock(&self.shared.silent_since).get_or_insert_with(runtime::clock::now);
         let closed = || CallError::Closed(self.shared.reason());
         let exchange = async {
             self.queue.send(octets).await.map_err(|_| closed())?;
@@ -171,8 +171,8 @@ async fn receive<R: AsyncRead + Unpin>(
         meter.received(length);
         match frame.body {
             Body::Answer(answer) => {
-                *locked(&shared.silent_since) = None;
-                if let Some(waiting) = locked(&shared.waiting).remove(&frame.id) {
+                *lock(&shared.silent_since) = None;
+                if let Some(waiting) = lock(&shared.waiting).remove(&frame.id) {
                     // A caller that gave up needs no answer.
                     drop(waiting.send(*answer));
                 }
@@ -197,11 +197,11 @@ impl Shared {
             }
             first
         });
-        locked(&self.waiting).clear();
+        lock(&self.waiting).clear();
     }
 
     fn close_if_silent(&self) {
-        let since = *locked(&self.silent_since);
+        let since = *lock(&self.silent_since);
         if since.is_some_and(|since| runtime::clock::now().duration_since(since) >= SILENCE) {
             self.close("the peer stopped answering".to_owned());
         }
@@ -216,6 +216,6 @@ struct Forget<'a> {
 
 impl Drop for Forget<'_> {
     fn drop(&mut self) {
-        locked(&self.shared.waiting).remove(&self.id);
+        lock(&self.shared.waiting).remove(&self.id);
     }
 }

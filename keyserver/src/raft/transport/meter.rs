@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
-use crate::shared::locked;
+use runtime::lock;
 
 /// Messages between this key server and another one, and their octets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,14 +21,14 @@ pub(super) struct Meter(Mutex<Exchanged>);
 impl Meter {
     /// A message of so many octets went out.
     pub(super) fn sent(&self, octets: usize) {
-        let mut exchanged = locked(&self.0);
+        let mut exchanged = lock(&self.0);
         exchanged.messages_sent += 1;
         exchanged.octets_sent += octets as u64;
     }
 
     /// A message of so many octets came in.
     pub(super) fn received(&self, octets: usize) {
-        let mut exchanged = locked(&self.0);
+        let mut exchanged = lock(&self.0);
         exchanged.messages_received += 1;
         exchanged.octets_received += octets as u64;
     }
@@ -43,14 +43,14 @@ pub struct Meters {
 impl Meters {
     /// What was exchanged with the key server at `address` since this one started.
     pub fn exchanged(&self, address: &str) -> Exchanged {
-        let meters = locked(&self.by_address);
+        let meters = lock(&self.by_address);
         let meter = meters.get(address);
-        meter.map(|meter| *locked(&meter.0)).unwrap_or_default()
+        meter.map(|meter| *lock(&meter.0)).unwrap_or_default()
     }
 
     /// What counts the messages of the key server at `address`.
     pub(super) fn of(&self, address: &str) -> Arc<Meter> {
-        let mut meters = locked(&self.by_address);
+        let mut meters = lock(&self.by_address);
         meters.entry(address.to_owned()).or_default().clone()
     }
 }

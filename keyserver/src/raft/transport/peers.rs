@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
+use runtime::lock;
 use runtime::tell;
 use rustls::ClientConfig;
 use tokio::sync::watch;
@@ -19,7 +20,6 @@ use super::resolver::Resolver;
 use super::sightings::Sightings;
 use crate::messages;
 use crate::raft_types::{NodeId, Vote};
-use crate::shared::locked;
 use crate::storage::Store;
 
 /// Kind of traffic with a connection of its own.
@@ -82,13 +82,13 @@ impl Peers {
 
     /// Tells this about this key server to every peer that is asked who it is.
     pub fn introduce(&self, introduction: Introduction) {
-        *locked(&self.0.introduction) = Some(introduction);
+        *lock(&self.0.introduction) = Some(introduction);
     }
 
     /// Logs why `address` refuses to work with this key server, once for each reason.
     pub(crate) fn say_refused(&self, address: &str, refusal: &Refusal) {
         let words = refusal.to_string();
-        let mut said = locked(&self.0.refusals);
+        let mut said = lock(&self.0.refusals);
         if said.get(address) != Some(&words) {
             tell!(&messages::REFUSED_BY_PEER, peer = address, %refusal);
             said.insert(address.to_owned(), words);
@@ -97,7 +97,7 @@ impl Peers {
 
     /// Asks who answers at `address`.
     pub async fn hello(&self, address: &str, timeout: Duration) -> Result<Hello, CallError> {
-        let introduction = locked(&self.0.introduction).clone();
+        let introduction = lock(&self.0.introduction).clone();
         let request = Request::Hello(introduction.map(Box::new));
         let answer = self.call(address, Lane::Control, ANYONE, request, timeout);
         match answer.await? {
@@ -108,8 +108,8 @@ impl Peers {
 
     /// Closes the connections to every address that is not among `addresses`.
     pub fn retain(&self, addresses: &BTreeSet<String>) {
-        locked(&self.0.refusals).retain(|address, _| addresses.contains(address));
-        locked(&self.0.links).retain(|(address, _), _| addresses.contains(address));
+        lock(&self.0.refusals).retain(|address, _| addresses.contains(address));
+        lock(&self.0.links).retain(|(address, _), _| addresses.contains(address));
     }
 
     pub fn close(&self) {
@@ -153,7 +153,7 @@ impl Peers {
         held: Option<u64>,
         lacks: Option<u64>,
     ) -> bool {
-        let mut acknowledged = locked(&self.0.acknowledged);
+        let mut acknowledged = lock(&self.0.acknowledged);
         let known = acknowledged.entry(target).or_insert((vote, 0));
         if known.0 != vote {
             *known = (vote, 0);
@@ -163,7 +163,7 @@ impl Peers {
     }
 
     fn link(&self, address: &str, lane: Lane) -> watch::Receiver<State> {
-        let mut links = locked(&self.0.links);
+        let mut links = lock(&self.0.links);
         let link = links.entry((address.to_owned(), lane)).or_insert_with(|| {
             let resolver = Resolver::new(address, self.sightings());
             let (tls, renewed) = (self.0.tls.clone(), self.0.renewed.clone());

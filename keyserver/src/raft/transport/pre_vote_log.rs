@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use runtime::lock;
 use runtime::tell;
 use tokio::sync::watch;
 
 use crate::messages;
 use crate::raft_types::{KeyServerNode, NodeId};
-use crate::shared::locked;
 
 /// A sign of life from the primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl PreVoteLog {
         let Some(silence) = *self.heard.borrow() else {
             return;
         };
-        let mut round = locked(&self.round);
+        let mut round = lock(&self.round);
         let round = match &mut *round {
             Some(round) if round.silence == silence => round,
             other => other.insert(Round {
@@ -79,7 +79,7 @@ impl PreVoteLog {
 
     /// The key server `name` answered; `votes` says whether it would vote for another primary.
     pub(super) fn answered(&self, name: &str, votes: bool) {
-        if let Some(round) = &mut *locked(&self.round)
+        if let Some(round) = &mut *lock(&self.round)
             && let Some(answer) = round.asked.get_mut(name)
         {
             *answer = Some(votes);
@@ -88,7 +88,7 @@ impl PreVoteLog {
 
     /// An election follows. It is told of once for each silence.
     pub(super) fn elects(&self, term: u64) {
-        let mut round = locked(&self.round);
+        let mut round = lock(&self.round);
         let Some(round) = round.as_mut().filter(|round| !round.elects) else {
             return;
         };

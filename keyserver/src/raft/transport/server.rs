@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::AppendEntriesResponse;
 use prometheus_client::metrics::counter::Counter;
+use runtime::lock;
 use runtime::seldom::Seldom;
 use runtime::tell;
 use tokio::sync::watch;
@@ -21,7 +22,6 @@ use crate::raft::Links;
 use crate::raft::foreign_peers::ForeignPeer;
 use crate::raft::state_machine::Application;
 use crate::raft_types::{Incarnation, NodeId, Snapshot, SnapshotOctets, retired};
-use crate::shared::locked;
 
 const LONGEST_SNAPSHOT: usize = 1 << 30;
 
@@ -201,7 +201,7 @@ impl<A: Application> Service<A> {
 
     async fn snapshot(&self, sender: NodeId, chunk: SnapshotChunk) -> Result<Answer, Refusal> {
         let complete = {
-            let mut transfers = locked(&self.transfers);
+            let mut transfers = lock(&self.transfers);
             if chunk.offset == 0 {
                 let (id, octets) = (chunk.transfer, Zeroizing::default());
                 transfers.insert(sender, Transfer { id, octets });

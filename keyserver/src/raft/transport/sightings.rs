@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
-use crate::shared::locked;
+use runtime::lock;
 
 /// Most names remembered; a group has at most eight key servers.
 const MOST: usize = 16;
@@ -20,7 +20,7 @@ pub(super) struct Sightings(Arc<Mutex<BTreeMap<String, IpAddr>>>);
 impl Sightings {
     /// The key server whose endpoint is `endpoint` spoke from `source`.
     pub(super) fn note(&self, endpoint: &str, source: IpAddr) {
-        let mut seen = locked(&self.0);
+        let mut seen = lock(&self.0);
         if seen.len() >= MOST && !seen.contains_key(endpoint) {
             seen.pop_first();
         }
@@ -30,7 +30,7 @@ impl Sightings {
     /// Where that endpoint should be.
     pub(super) fn address(&self, endpoint: &str) -> Option<SocketAddr> {
         let port = endpoint.rsplit_once(':')?.1.parse().ok()?;
-        let seen = locked(&self.0);
+        let seen = lock(&self.0);
         seen.get(endpoint)
             .map(|source| SocketAddr::new(*source, port))
     }

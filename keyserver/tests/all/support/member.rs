@@ -3,6 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use gikev2::Secret;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::datagram::{with_marker, without_marker};
 use gikev2::exchange::identity::IdentityPattern;
@@ -10,18 +11,10 @@ use gikev2::exchange::retransmit::RetransmissionPolicy;
 use gikev2::initiator::{Config, Event, Initiator, Purpose, Registration, RegistrationParameters};
 use gikev2::rekey::receiver::{Received, Receiver};
 use gikev2::wire::{IdType, Identification, Spi};
-use gikev2::{Entropy, Secret};
+use runtime::entropy;
 use tokio::net::UdpSocket;
 
 use super::cluster::PATIENCE;
-
-pub(crate) struct Kernel;
-
-impl Entropy for Kernel {
-    fn fill(&mut self, out: &mut [u8]) {
-        runtime::entropy::fill(out);
-    }
-}
 
 pub(crate) struct Member {
     socket: UdpSocket,
@@ -92,7 +85,13 @@ impl Member {
         config.retransmission = self.patience;
         self.failure = None;
         let now = runtime::clock::now();
-        self.initiator = Some(Initiator::new(config, self.local, server, now, &mut Kernel));
+        self.initiator = Some(Initiator::new(
+            config,
+            self.local,
+            server,
+            now,
+            &mut entropy::fill,
+        ));
     }
 
     /// Leaves the group over the IKE SA of its registration.
@@ -100,7 +99,7 @@ impl Member {
         let (now, group) = (runtime::clock::now(), Identification::group(group_id));
         self.initiator
             .as_mut()
-            .is_some_and(|initiator| initiator.leave(now, &group, false, &mut Kernel))
+            .is_some_and(|initiator| initiator.leave(now, &group, false, &mut entropy::fill))
     }
 
     /// Works until `done`.
@@ -144,7 +143,7 @@ impl Member {
     fn timeout(&mut self) {
         let now = runtime::clock::now();
         if let Some(initiator) = &mut self.initiator {
-            initiator.handle_timeout(now, &mut Kernel);
+            initiator.handle_timeout(now, &mut entropy::fill);
         }
         if let Some(receiver) = &mut self.receiver {
             receiver.handle_timeout(now);
@@ -186,7 +185,14 @@ impl Member {
         }
         let unix_seconds = runtime::clock::since_epoch().as_secs();
         if let Some(initiator) = &mut self.initiator {
-            initiator.handle_datagram(now, unix_seconds, self.local, remote, datagram, &mut Kernel);
+            initiator.handle_datagram(
+                now,
+                unix_seconds,
+                self.local,
+                remote,
+                datagram,
+                &mut entropy::fill,
+            );
         }
         self.events(now);
     }

@@ -1,6 +1,6 @@
 //! The way to the collector: one request after the other, from the thread that sends spans.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -50,7 +50,7 @@ impl HttpClient for Collector {
         match &answer {
             Ok(answer) if answer.status().is_success() => self.taken(&host),
             Ok(answer) => self.refused(&host, &format!("it answers {}", answer.status())),
-            Err(error) => self.refused(&host, &chain(&**error)),
+            Err(error) => self.refused(&host, &crate::causes(&**error)),
         }
         answer
     }
@@ -77,7 +77,7 @@ impl Collector {
     }
 
     fn told(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+        crate::lock(&self.told)
     }
 }
 
@@ -123,12 +123,4 @@ impl Line {
         self.executor
             .block_on(async { tokio::time::timeout(ANSWER, exchange).await })?
     }
-}
-
-/// An error and what caused it, in one line.
-fn chain(error: &dyn std::error::Error) -> String {
-    std::iter::successors(Some(error), |error| error.source())
-        .map(ToString::to_string)
-        .collect::<Vec<_>>()
-        .join(": ")
 }

@@ -1,7 +1,7 @@
 //! One list taking over from another, looked at rule by rule.
 
 use super::*;
-use crate::spd::{AddressRange, Networks};
+use crate::spd::AddressRange;
 
 const DELAY: Duration = Duration::from_secs(5);
 

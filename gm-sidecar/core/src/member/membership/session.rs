@@ -229,12 +229,7 @@ fn kind(error: &InitiatorError) -> FailureKind {
 
 /// An error with its causes on one line.
 fn describe(error: &InitiatorError) -> String {
-    let mut text = error.to_string();
-    let mut source = std::error::Error::source(error);
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
+    let first: &dyn std::error::Error = error;
+    let all = std::iter::successors(Some(first), |error| error.source());
+    Vec::from_iter(all.map(ToString::to_string)).join(": ")
 }
