@@ -101,11 +101,9 @@ impl GroupMember {
                 }
                 None => {
                     result.added.push(group_id);
-                    if open {
-                        Membership::added_later(settings, now)
-                    } else {
-                        Membership::new(settings, now)
-                    }
+                    let mut membership = Membership::new(settings, now);
+                    membership.added_later = open;
+                    membership
                 }
             };
             self.memberships.push(membership);

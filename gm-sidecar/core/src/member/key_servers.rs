@@ -54,18 +54,9 @@ impl KeyServerList {
         false
     }
 
-    /// Takes over another list. It starts with its preferred key server.
-    pub(super) fn replace(&mut self, servers: Vec<SocketAddr>) {
-        self.preferred = servers;
-        self.restart();
-    }
-
     /// Starts with the preferred key server again.
     pub(super) fn restart(&mut self) {
-        self.servers.clone_from(&self.preferred);
-        self.silent.clear();
-        self.position = 0;
-        self.rounds = 0;
+        *self = Self::new(std::mem::take(&mut self.preferred));
     }
 }
 

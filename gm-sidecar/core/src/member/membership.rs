@@ -79,7 +79,7 @@ pub struct Membership {
     /// The group was made again, and what we hold is of the earlier one.
     made_anew: bool,
     /// Added to a member whose traffic was flowing: it is not held back for this group's policy.
-    added_later: bool,
+    pub(super) added_later: bool,
     /// Used up TEKs that the attempt to register under way tells of.
     telling: Vec<Spi>,
     /// How far the rekeys had come when that attempt began.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use gikev2::wire::{
     AccessAction, AccessEntry, DataSaPolicy, Direction as WireDirection, GroupSecurityAssociation,
-    PortRange, SaPolicy, TrafficSelector,
+    PortRange, TrafficSelector,
 };
 
 use crate::data_plane::Direction;
@@ -78,7 +78,7 @@ impl GroupPolicy {
     }
 
     fn number(&mut self, gsa: &GroupSecurityAssociation) {
-        for policy in data_policies(gsa) {
+        for policy in gsa.data() {
             let selectors = (policy.source, policy.destination);
             if policy.association.is_none() && !self.numbered.contains(&selectors) {
                 self.numbered.push(selectors);
@@ -113,7 +113,7 @@ impl GroupPolicy {
             let place = self.numbered.iter().position(|known| *known == selectors);
             u16::try_from(place.unwrap_or(usize::MAX)).unwrap_or(u16::MAX)
         };
-        data_policies(gsa)
+        gsa.data()
             .map(|policy| (policy.association.unwrap_or_else(|| number(policy)), policy))
             .collect()
     }
@@ -127,20 +127,10 @@ impl GroupPolicy {
             };
             // For ICMP and others these are types and codes (RFC 7296 §3.13.1), by which nothing is chosen here. Then all of
             // the protocol is protected.
-            let ports = |side: &TrafficSelector| {
-                if [protocol::TCP, protocol::UDP, protocol::SCTP].contains(&protocol) {
-                    side.ports
-                } else {
-                    PortRange::ANY
-                }
-            };
-            let selector = selector(
-                protocol,
-                policy.source.addresses,
-                policy.destination.addresses,
-                ports(&policy.source),
-                ports(&policy.destination),
-            );
+            let has_ports = [protocol::TCP, protocol::UDP, protocol::SCTP].contains(&protocol);
+            let ports = |ports| if has_ports { ports } else { PortRange::ANY };
+            let side = |side: TrafficSelector| (side.addresses, ports(side.ports));
+            let selector = selector(protocol, side(policy.source), side(policy.destination));
             let rule = selector.map(|selector| Rule {
                 selector,
                 action: Action::Protect { association },
@@ -166,13 +156,6 @@ impl GroupPolicy {
         self.direction(direction) == Direction::Both
             && direction != MemberDirection::InboundOptional
     }
-}
-
-fn data_policies(gsa: &GroupSecurityAssociation) -> impl Iterator<Item = &DataSaPolicy> {
-    gsa.policies.iter().filter_map(|policy| match policy {
-        SaPolicy::Data(policy) => Some(policy),
-        _ => None,
-    })
 }
 
 /// The associations that `before` names and `after` does not, each with the new one that protects its traffic now.
@@ -215,22 +198,16 @@ fn rule(entry: &AccessEntry) -> Option<Rule> {
         // unencrypted.
         return None;
     }
-    let selector = selector(
-        entry.protocol,
-        entry.source,
-        entry.destination,
-        entry.source_ports,
-        entry.destination_ports,
-    )?;
+    let source = (entry.source, entry.source_ports);
+    let destination = (entry.destination, entry.destination_ports);
+    let selector = selector(entry.protocol, source, destination)?;
     Some(Rule { selector, action })
 }
 
 fn selector(
     protocol: u8,
-    source: AddressRange,
-    destination: AddressRange,
-    source_ports: PortRange,
-    destination_ports: PortRange,
+    (source, source_ports): (AddressRange, PortRange),
+    (destination, destination_ports): (AddressRange, PortRange),
 ) -> Option<Selector> {
     let ports = |range: PortRange| {
         if range.start <= range.end {
@@ -254,7 +231,7 @@ fn selector(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use gikev2::wire::Spi;
+    use gikev2::wire::{SaPolicy, Spi};
 
     #[test]
     fn types_of_icmp_are_not_taken_for_ports() {

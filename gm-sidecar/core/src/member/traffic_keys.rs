@@ -35,9 +35,9 @@ const REKEY_TIME: Duration = Duration::from_secs(2);
 
 /// What may be sealed with one TEK.
 #[derive(Debug, Clone, Copy, Default)]
-struct Volume {
+pub(super) struct Volume {
     /// Inner octets; none for no limit.
-    limit: Option<u64>,
+    pub(super) limit: Option<u64>,
     /// Thousandths of limit and packets at which the key server is told.
     soft: u64,
     /// What was sealed at the last look, and when that was.
@@ -182,16 +182,9 @@ impl TrafficKeys {
         }
     }
 
-    /// Deletes one SA at `at`, unless it ends before.
-    pub(super) fn delete(&mut self, spi: Spi, at: Instant) {
-        for key in self.keys.iter_mut().filter(|key| key.spi == spi) {
-            key.delete(at);
-        }
-    }
-
-    /// Deletes every SA but those in `kept` at `at`.
-    pub(super) fn delete_others(&mut self, kept: &[Spi], at: Instant) {
-        for key in self.keys.iter_mut().filter(|key| !kept.contains(&key.spi)) {
+    /// Deletes the SAs that are `meant` at `at`, unless they end before.
+    pub(super) fn delete(&mut self, at: Instant, meant: impl Fn(Spi) -> bool) {
+        for key in self.keys.iter_mut().filter(|key| meant(key.spi)) {
             key.delete(at);
         }
     }
@@ -256,24 +249,14 @@ impl TrafficKeys {
             let successor = tail
                 .iter()
                 .take_while(|next| next.lineage() == key.lineage())
-                .find(|next| next.will_be_used())
-                .map(|next| (next.activate_at, next.sends_from()));
-            let mut stop = key.expires;
-            let mut delete = key.expires;
-            if let Some((at, ours)) = successor {
-                stop = stop.min(ours);
-                if let Some(delay) = deactivation_delay.filter(|_| key.replaceable) {
-                    delete = delete.min(at + delay);
-                }
-            }
-            if let Some(at) = key.deleted {
-                delete = delete.min(at);
-            }
-            if let Some(at) = key.retired {
-                stop = stop.min(at);
-            }
-            key.stop_sending_at = stop.min(delete);
-            key.delete_at = delete;
+                .find(|next| next.will_be_used());
+            let delay = deactivation_delay.filter(|_| key.replaceable);
+            let replaced = successor.and_then(|next| Some(next.activate_at + delay?));
+            let ends = [replaced, key.deleted].into_iter().flatten();
+            key.delete_at = ends.fold(key.expires, Instant::min);
+            let followed = successor.map(TrafficKey::sends_from);
+            let stops = [followed, key.retired].into_iter().flatten();
+            key.stop_sending_at = stops.fold(key.delete_at, Instant::min);
         }
     }
 

@@ -62,11 +62,6 @@ impl Membership {
                 self.give_up_for_now(now, key_server, lack.to_string());
             }
             Event::Registered(registration) => {
-                let Some(session) = &mut self.session else {
-                    return;
-                };
-                session.registering = false;
-                let local = session.initiator.local();
                 let kek = registration.policy.kek.iter();
                 let numbers: Vec<u16> = kek.flat_map(|kek| kek.ignored.clone()).collect();
                 if !numbers.is_empty() {
@@ -74,9 +69,7 @@ impl Membership {
                         .push_back(MemberEventKind::AttributesIgnored { numbers });
                 }
                 let gsa = terms::gsa(&registration.policy, registration.keys.sender_ids.as_ref());
-                let registration = Registration::Gdoi(registration, gsa);
-                self.note_path(now, local);
-                self.handle_registered(now, local, key_server, registration, entropy);
+                self.handle_registered(now, Registration::Gdoi(registration, gsa), entropy);
             }
             Event::Refused(notified) => {
                 self.end_phase1(entropy);

@@ -69,7 +69,7 @@ impl Membership {
     pub fn observe_sealed(&mut self, now: Instant, sealed: &[(Spi, Sealed)]) {
         let delay = self.policy.activation_delay;
         for (spi, sealed) in sealed {
-            let Some(used) = self.keys.observe_sealed(*spi, *sealed, now, delay) else {
+            let Some(volume) = self.keys.observe_sealed(*spi, *sealed, now, delay) else {
                 continue;
             };
             let ahead = self.keys.go_ahead(*spi, now, delay);
@@ -78,8 +78,8 @@ impl Membership {
             }
             self.events.push_back(MemberEventKind::VolumeNearlyUsed {
                 spi: *spi,
-                octets: used.octets,
-                limit: used.limit,
+                octets: sealed.octets,
+                limit: volume.limit,
                 ahead,
             });
         }

@@ -7,22 +7,13 @@ use gikev2::exchange::authentication::Credentials;
 
 use super::Membership;
 use crate::member::event::RegistrationReason;
-use crate::member::jitter;
+use crate::member::key_servers::KeyServerList;
 use crate::member::settings::GroupSettings;
 
 /// How long the keys of a group that was deleted are used while the one made in its place has none for us yet.
 const LAST_USE: Duration = Duration::from_secs(30);
 
 impl Membership {
-    /// The membership of a group that is added to a member whose traffic flows: what the group protects is not known
-    /// yet, and everything else goes on.
-    pub(in crate::member) fn added_later(settings: GroupSettings, now: Instant) -> Self {
-        Self {
-            added_later: true,
-            ..Self::new(settings, now)
-        }
-    }
-
     /// Takes over `settings`, which are of the same group; whether the membership registers again because of them.
     ///
     /// Keys and policy stay in force. A registration is void when we go by another name or protocol, or when the key server that
@@ -57,25 +48,20 @@ impl Membership {
         }
         self.changed |= applies;
         if moved {
-            self.servers.replace(self.settings.key_servers.clone());
+            self.servers = KeyServerList::new(self.settings.key_servers.clone());
         }
         if renamed || self.is_distrusted() || (helps && self.is_waiting_in_vain()) {
             self.start_over(now, RegistrationReason::Reconfigured);
             return true;
         }
         if proven_otherwise && certified {
-            self.register_with_new_certificate(now, entropy);
+            // An IKE SA that is up, or being made, was proven by the other certificate.
+            self.session = None;
+            self.wanted = None;
+            // The key server excludes us when that certificate ends. Many members may have new ones at once.
+            self.register_soon(now, RegistrationReason::CertificateRenewed, entropy);
         }
         false
-    }
-
-    /// The key server excludes us when the certificate ends that we registered with. Many members may have new ones at once.
-    fn register_with_new_certificate(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        let delay = jitter::up_to(self.settings.timing.jitter, entropy);
-        // An IKE SA that is up, or being made, was proven by the other one.
-        self.session = None;
-        self.wanted = None;
-        self.request_registration(now, RegistrationReason::CertificateRenewed, delay);
     }
 
     /// The group was deleted and made again under its number. What it protects stays protected. Our keys are of the earlier
@@ -84,7 +70,7 @@ impl Membership {
         self.made_anew = true;
         self.receiver = None;
         self.rekey_soft = None;
-        self.keys.delete_others(&[], now + LAST_USE);
+        self.keys.delete(now + LAST_USE, |_| true);
         self.settle(now);
         self.start_over(now, RegistrationReason::Reconfigured);
     }

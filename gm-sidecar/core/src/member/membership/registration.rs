@@ -17,11 +17,15 @@ impl Membership {
     pub(super) fn handle_registered(
         &mut self,
         now: Instant,
-        local: SocketAddr,
-        key_server: SocketAddr,
         mut registration: Registration,
         entropy: &mut dyn Entropy,
     ) {
+        let Some(session) = &mut self.session else {
+            return;
+        };
+        session.registering = false;
+        let (local, key_server) = (session.initiator.local(), session.key_server);
+        self.note_path(now, local);
         let (policy, candidates) = match self.check_registration(now, &registration, entropy) {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -30,10 +34,8 @@ impl Membership {
             }
         };
         let rekey_sa = registration.has_rekey_sa();
-        let behind = match &self.receiver {
-            Some(receiver) if rekey_sa => receiver.is_ahead_of(&registration),
-            _ => false,
-        };
+        let receiver = self.receiver.as_ref();
+        let behind = rekey_sa && receiver.is_some_and(|it| it.is_ahead_of(&registration));
         let outdated = match &self.receiver {
             // Without a rekey since we asked, it is the key servers that went back, to a backup: we follow them.
             Some(_) if rekey_sa => (behind && self.rekey_position() != self.asked_at)

@@ -210,11 +210,10 @@ impl Membership {
         }
         let gone = now.checked_sub(age).unwrap_or(now) + replaced_after;
         if accepted.deletes.all_data {
-            self.keys.delete_others(&installed, gone);
+            self.keys.delete(gone, |spi| !installed.contains(&spi));
         }
-        for spi in &accepted.deletes.data {
-            self.keys.delete(Spi(spi.0), gone);
-        }
+        let named = |spi: Spi| accepted.deletes.data.iter().any(|named| named.0 == spi.0);
+        self.keys.delete(gone, named);
         if accepted.new_rekey_sa {
             self.note_rekey_sa(now, entropy);
         }

@@ -101,11 +101,7 @@ impl Membership {
         };
         match event {
             Event::Registered(registration) => {
-                session.registering = false;
-                let local = session.initiator.local();
-                self.note_path(now, local);
-                let registration = Registration::GIkev2(registration);
-                self.handle_registered(now, local, key_server, registration, entropy);
+                self.handle_registered(now, Registration::GIkev2(registration), entropy);
                 let alone = self.registered.is_some() && self.receiver.is_none();
                 if let Some(session) = &mut self.session {
                     session.probe = alone.then(|| now + LIVENESS);

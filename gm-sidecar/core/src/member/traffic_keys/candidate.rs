@@ -96,11 +96,7 @@ impl Candidate {
         Ok(Self(TrafficKey {
             spi,
             association,
-            family: if policy.source.addresses.is_ipv4() {
-                Family::V4
-            } else {
-                Family::V6
-            },
+            family: Family::of(policy.source.addresses.start()),
             algorithm,
             secret: secret.duplicate(),
             anti_replay: match window {

@@ -2,18 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use super::{MOST_PACKETS, REKEY_TIME, Sealed, TrafficKeys};
+use super::{MOST_PACKETS, REKEY_TIME, Sealed, TrafficKeys, Volume};
 use crate::esp::Spi;
 
-/// A TEK of which nearly as much is used as is allowed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::member) struct NearlyUsed {
-    pub(in crate::member) octets: u64,
-    pub(in crate::member) limit: Option<u64>,
-}
-
 impl TrafficKeys {
-    /// Takes in what was sealed with an SA until `now`. Answers once for each SA, when nearly as much was sealed as is
+    /// Takes in what was sealed with an SA until `now`. Answers its volume once, when nearly as much was sealed as is
     /// allowed, or will have been before a successor could take over.
     pub(in crate::member) fn observe_sealed(
         &mut self,
@@ -21,7 +14,7 @@ impl TrafficKeys {
         sealed: Sealed,
         now: Instant,
         activation_delay: Duration,
-    ) -> Option<NearlyUsed> {
+    ) -> Option<Volume> {
         let key = self.keys.iter_mut().find(|key| key.spi == spi)?;
         let volume = &mut key.volume;
         let before = volume.seen.replace((now, sealed.octets));
@@ -42,10 +35,7 @@ impl TrafficKeys {
             || volume
                 .limit
                 .is_some_and(|most| sealed.octets >= soft(most) || far(most));
-        volume.used.then_some(NearlyUsed {
-            octets: sealed.octets,
-            limit: volume.limit,
-        })
+        volume.used.then_some(*volume)
     }
 
     /// SAs of which nearly as much is used as is allowed, and no key server knows.
