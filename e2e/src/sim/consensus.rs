@@ -12,6 +12,9 @@ use super::chance::Chance;
 /// How long a leader without a majority still believes in itself, at most.
 const LEASE: Duration = Duration::from_millis(1_500);
 
+/// Whether two key servers run and speak with each other both ways, for every pair.
+pub(super) type Links = Vec<Vec<bool>>;
+
 /// A command that is to be committed.
 struct Pending {
     due: Instant,
@@ -53,6 +56,7 @@ pub(super) struct Consensus {
     pub(super) term: u64,
     pub(super) elections: u64,
     pub(super) unknown: u64,
+    links: Links,
     pending: VecDeque<Pending>,
     election: Option<Instant>,
     news: Vec<(Instant, News)>,
@@ -72,27 +76,22 @@ impl Consensus {
     }
 
     /// The voters that `one` speaks with both ways, itself among them, when they are a majority.
-    fn majority(&self, one: usize, linked: &dyn Fn(usize, usize) -> bool) -> Option<Vec<usize>> {
+    fn majority(&self, one: usize) -> Option<Vec<usize>> {
         let with: Vec<usize> = (0..self.copies.len())
-            .filter(|other| self.copies[*other].votes && linked(one, *other))
+            .filter(|other| self.copies[*other].votes && self.links[one][*other])
             .collect();
         (with.contains(&one) && with.len() * 2 > self.copies.len()).then_some(with)
     }
 
-    /// Looks at who leads. `linked` says whether two key servers run and speak with each other both ways.
-    pub(super) fn observe(
-        &mut self,
-        now: Instant,
-        linked: &dyn Fn(usize, usize) -> bool,
-        chance: &mut Chance,
-    ) {
+    /// Looks at who leads.
+    fn observe(&mut self, now: Instant, chance: &mut Chance) {
         if let Some(leader) = self.leader
-            && self.majority(leader, linked).is_none()
+            && self.majority(leader).is_none()
         {
             self.leader = None;
         }
         for one in 0..self.copies.len() {
-            let heard = self.leader.filter(|leader| linked(*leader, one));
+            let heard = self.leader.filter(|leader| self.links[*leader][one]);
             if heard == self.followed[one] {
                 continue;
             }
@@ -109,7 +108,7 @@ impl Consensus {
                 }
             }
         }
-        let possible = || (0..self.copies.len()).any(|one| self.majority(one, linked).is_some());
+        let possible = || (0..self.copies.len()).any(|one| self.majority(one).is_some());
         if self.leader.is_none() && self.election.is_none() && possible() {
             self.election = Some(now + LEASE + chance.millis(0, 1_500));
         }
@@ -118,7 +117,7 @@ impl Consensus {
             for one in 0..self.copies.len() {
                 let copy = &mut self.copies[one];
                 let behind = copy.known < self.log.len() || !copy.votes;
-                if behind && copy.learns.is_none() && linked(leader, one) {
+                if behind && copy.learns.is_none() && self.links[leader][one] {
                     let slow = if chance.per_mille(80) { 1_500 } else { 60 };
                     copy.learns = Some(now + chance.millis(1, slow));
                 }
@@ -134,14 +133,13 @@ impl Consensus {
         self.news.push((at, News::Role(one, role, self.term)));
     }
 
-    fn elect(&mut self, now: Instant, linked: &dyn Fn(usize, usize) -> bool, chance: &mut Chance) {
+    fn elect(&mut self, now: Instant, chance: &mut Chance) {
         // Whoever has the most among a majority has everything that was committed: two majorities share a member.
         let candidates: Vec<usize> = (0..self.copies.len())
             .filter(|one| {
-                let with = self.majority(*one, linked);
-                let most =
-                    with.map(|with| with.iter().map(|other| self.copies[*other].stored).max());
-                most.flatten() == Some(self.copies[*one].stored)
+                let with = self.majority(*one);
+                let stored = with.iter().flatten().map(|it| self.copies[*it].stored);
+                stored.max() == Some(self.copies[*one].stored)
             })
             .collect();
         if candidates.is_empty() {
@@ -182,27 +180,23 @@ impl Consensus {
     }
 
     /// Does what is due; what key servers are to be told.
-    pub(super) fn advance(
-        &mut self,
-        now: Instant,
-        linked: &dyn Fn(usize, usize) -> bool,
-        chance: &mut Chance,
-    ) -> Vec<News> {
+    pub(super) fn advance(&mut self, now: Instant, links: Links, chance: &mut Chance) -> Vec<News> {
+        self.links = links;
         let mut told = Vec::new();
         if self.election.take_if(|due| *due <= now).is_some() && self.leader.is_none() {
-            self.elect(now, linked, chance);
+            self.elect(now, chance);
         }
         for pending in std::mem::take(&mut self.pending) {
             if pending.due > now {
                 self.pending.push_back(pending);
-            } else if let Some(failed) = self.decide(now, pending, linked, chance) {
+            } else if let Some(failed) = self.decide(now, pending, chance) {
                 told.push(failed);
             }
         }
         for one in 0..self.copies.len() {
             if self.copies[one].learns.is_some_and(|due| due <= now) {
                 let length = self.log.len();
-                let linked = self.leader.is_some_and(|leader| linked(leader, one));
+                let linked = self.leader.is_some_and(|leader| self.links[leader][one]);
                 let copy = &mut self.copies[one];
                 copy.learns = None;
                 if linked {
@@ -212,21 +206,15 @@ impl Consensus {
         }
         let due = self.news.extract_if(.., |(due, _)| *due <= now);
         told.extend(due.map(|(_, news)| news));
-        self.observe(now, linked, chance);
+        self.observe(now, chance);
         told
     }
 
-    fn decide(
-        &mut self,
-        now: Instant,
-        pending: Pending,
-        linked: &dyn Fn(usize, usize) -> bool,
-        chance: &mut Chance,
-    ) -> Option<News> {
+    fn decide(&mut self, now: Instant, pending: Pending, chance: &mut Chance) -> Option<News> {
         let leads = self
             .leader
-            .filter(|leader| linked(*leader, pending.proposer) && pending.term == self.term);
-        let majority = leads.and_then(|leader| self.majority(leader, linked));
+            .filter(|leader| self.links[*leader][pending.proposer] && pending.term == self.term);
+        let majority = leads.and_then(|leader| self.majority(leader));
         let (Some(leader), Some(majority)) = (leads, majority) else {
             return pending
                 .told
@@ -249,7 +237,7 @@ impl Consensus {
             self.unknown += 1;
             return Some(News::Failed(pending.proposer, pending.key));
         }
-        self.observe(now, linked, chance);
+        self.observe(now, chance);
         None
     }
 

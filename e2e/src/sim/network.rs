@@ -97,10 +97,7 @@ impl Network {
 
     /// The next datagram that has arrived by `now`. What travels while its way is cut is lost.
     pub(super) fn arrival(&mut self, now: Instant) -> Option<Flight> {
-        while let Some(entry) = self.flights.first_entry() {
-            if entry.key().0 > now {
-                return None;
-            }
+        while let Some(entry) = self.flights.first_entry().filter(|it| it.key().0 <= now) {
             let flight = entry.remove();
             if self.carries(flight.from, flight.to) {
                 return Some(flight);

@@ -102,9 +102,13 @@ impl Server {
         now - self.pauses.iter().map(stood).sum::<Duration>()
     }
 
-    /// When its monotonic clock shows `time`, if it does not stand still again.
-    pub(super) fn when(&self, now: Instant, time: Instant) -> Instant {
-        time + (now - self.shows(now))
+    /// When it has something to do, if it does not stand still again.
+    pub(super) fn due(&self, now: Instant) -> Option<Instant> {
+        if !self.acts(now) {
+            return self.frozen_until.filter(|_| self.up);
+        }
+        let (due, _) = self.core.poll_timeout(self.shows(now))?;
+        Some(due + (now - self.shows(now)))
     }
 
     /// Its wall clock, in milliseconds.
@@ -221,9 +225,7 @@ pub(super) fn ed25519_key(entropy: &mut dyn Entropy) -> SecretBytes {
         0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04,
         0x20,
     ];
-    let mut octets = HEAD.to_vec();
     let mut seed = [0; 32];
     entropy.fill(&mut seed);
-    octets.extend_from_slice(&seed);
-    SecretBytes::new(octets)
+    SecretBytes::new([HEAD.as_slice(), &seed].concat())
 }

@@ -139,6 +139,15 @@ impl Site {
         self.acts(now) && !self.deaf
     }
 
+    /// When it has something to do.
+    pub(super) fn due(&self, now: Instant) -> Option<Instant> {
+        if !self.acts(now) {
+            return self.frozen_until;
+        }
+        let (due, _) = self.member.poll_timeout().filter(|_| !self.deaf)?;
+        Some(self.clock.when(due))
+    }
+
     /// Puts what the state machine wants in force; the new keys.
     pub(super) fn install(&mut self) -> DataPlane {
         let plane = self.member.data_plane();
@@ -255,11 +264,9 @@ impl Site {
             })?;
         self.arrived.1 += 1;
         let inner = octets.get(place).unwrap_or_default();
-        let number = inner.get(NUMBER_AT..NUMBER_AT + 8);
-        let number = number.and_then(|octets| octets.try_into().ok());
-        number
-            .map(u64::from_be_bytes)
-            .ok_or(DropReason::InnerMalformed)
+        let number = inner.get(NUMBER_AT..).and_then(<[u8]>::first_chunk);
+        let number = number.ok_or(DropReason::InnerMalformed)?;
+        Ok(u64::from_be_bytes(*number))
     }
 }
 

@@ -21,7 +21,7 @@ use keyserver_core::server::{AdminRequest, Role};
 
 use super::audit::{Audit, Broken, Rule, Violation};
 use super::chance::Chance;
-use super::consensus::{Consensus, News};
+use super::consensus::{Consensus, Links, News};
 use super::faults::{Fault, Schedule};
 use super::network::{Flight, Host, Load, Network, Weather};
 use super::plant::Plant;
@@ -92,7 +92,6 @@ pub(super) struct World {
 
 impl World {
     pub(super) fn new(seed: u64, plant: Option<Plant>) -> Self {
-        let start = Instant::now();
         let mut chance = Chance::new(seed, 1);
         let servers = match plant {
             // These need somebody to be left behind.
@@ -100,20 +99,16 @@ impl World {
             _ => [1, 2, 3, 3, 3, 5][chance.below(6)],
         };
         let sites = 3 + chance.below(3);
-        let from = start + SETTING_UP;
-        let schedule = Schedule::new(&mut chance, from, from + FAULTS, servers, sites);
-        Self::with(seed, plant, start, chance, (servers, sites), schedule)
+        let mut world = Self::calm(seed, plant, servers, sites);
+        let from = world.start + SETTING_UP;
+        world.schedule = Schedule::new(&mut chance, from, from + FAULTS, servers, sites);
+        world.chance = chance;
+        world
     }
 
-    /// A world with so many key servers and members, in which happens what `schedule` says.
-    fn with(
-        seed: u64,
-        plant: Option<Plant>,
-        start: Instant,
-        chance: Chance,
-        (servers, sites): (usize, usize),
-        schedule: Schedule,
-    ) -> Self {
+    /// A world with so many key servers and members, and no fault on its schedule.
+    fn calm(seed: u64, plant: Option<Plant>, servers: usize, sites: usize) -> Self {
+        let start = Instant::now();
         let mut entropy = Chance::new(seed, 2);
         Self {
             servers: (0..servers)
@@ -140,12 +135,12 @@ impl World {
             last_plane: None,
             listener: None,
             trace: [0; 32],
-            schedule,
+            schedule: Schedule::default(),
             seed,
             plant,
             start,
             now: start,
-            chance,
+            chance: Chance::new(seed, 1),
             entropy,
         }
     }
@@ -268,41 +263,36 @@ impl World {
             if self.evicted.contains(&number) {
                 continue;
             }
+            let amiss = |what: &str| Some(format!("site {number} {what}"));
             let Some(spi) = site.sealing_spi(self.now) else {
-                return Some(format!("site {number} has no key to send with"));
+                return amiss("has no key to send with");
             };
             if *common.get_or_insert(spi) != spi {
-                return Some(format!("site {number} sends under another SPI than others"));
+                return amiss("sends under another SPI than others");
             }
             // Whoever missed a rekey registers again before it is needed; until then it holds less than others.
-            let held: BTreeSet<u32> = site.spis().filter(|spi| staged.contains(spi)).collect();
-            if held != staged {
-                return Some(format!(
-                    "site {number} does not hold every key that is to come"
-                ));
+            if !staged.is_subset(&site.spis().collect()) {
+                return amiss("does not hold every key that is to come");
             }
             // A member that was cut off hears of a step of the group's time with the next rekey.
             let pseudotime = site.pseudotime(self.now).unwrap_or(0);
             if times.get_or_insert(pseudotime).abs_diff(pseudotime) > APART_MS {
-                return Some(format!(
-                    "site {number} counts another time than the key servers"
-                ));
+                return amiss("counts another time than the key servers");
             }
         }
-        let state = self.servers[leader].core.state();
-        self.servers
-            .iter()
-            .enumerate()
-            .find(|(number, server)| {
-                server.applied == self.servers[leader].applied
-                    && Some(*number) != self.alone
-                    && server.core.state() != state
-            })
-            .map(|(number, _)| format!("key server {number} holds another state than the leader"))
+        let leader = &self.servers[leader];
+        let differs = |(number, server): &(usize, &Server)| {
+            server.applied == leader.applied
+                && Some(*number) != self.alone
+                && server.core.state() != leader.core.state()
+        };
+        let (number, _) = self.servers.iter().enumerate().find(differs)?;
+        Some(format!(
+            "key server {number} holds another state than the leader"
+        ))
     }
 
-    /// Whether two key servers run and speak with each other both ways, for every pair.
-    fn linked(&self) -> Vec<Vec<bool>> {
+    fn links(&self) -> Links {
         let all = || 0..self.servers.len();
         let acts = |one: usize| self.servers[one].acts(self.now);
         let carries = |from, to| self.network.carries(Host::Server(from), Host::Server(to));
@@ -334,29 +324,8 @@ impl World {
     }
 
     fn next_due(&self) -> Option<Instant> {
-        let now = self.now;
-        let servers = self
-            .servers
-            .iter()
-            .filter(|server| server.up)
-            .filter_map(|server| {
-                if server.acts(now) {
-                    let due = server.core.poll_timeout(server.shows(now));
-                    due.map(|(due, _)| server.when(now, due))
-                } else {
-                    server.frozen_until
-                }
-            });
-        let sites = self.sites.iter().filter_map(|site| {
-            if !site.acts(now) {
-                site.frozen_until
-            } else if site.deaf {
-                None
-            } else {
-                let due = site.member.poll_timeout();
-                due.map(|(due, _)| site.clock.when(due))
-            }
-        });
+        let servers = self.servers.iter().filter_map(|it| it.due(self.now));
+        let sites = self.sites.iter().filter_map(|it| it.due(self.now));
         servers
             .chain(sites)
             .chain(self.network.due())
@@ -372,11 +341,8 @@ impl World {
             self.fault(fault);
         }
         self.plant()?;
-        let linked = self.linked();
-        let news =
-            self.consensus
-                .advance(self.now, &|one, other| linked[one][other], &mut self.chance);
-        for news in news {
+        let links = self.links();
+        for news in self.consensus.advance(self.now, links, &mut self.chance) {
             self.tell(news);
         }
         while let Some(flight) = self.network.arrival(self.now) {
@@ -410,11 +376,8 @@ impl World {
                     .observe_packets(now, refused, accepted, &mut self.entropy);
             }
         }
-        let late = self
-            .awaited
-            .iter()
-            .find(|(_, (_, until))| *until < self.now);
-        if let Some((number, (to, _))) = late {
+        let mut awaited = self.awaited.iter();
+        if let Some((number, (to, _))) = awaited.find(|(_, (_, until))| *until < self.now) {
             let how = format!("packet {number} did not arrive at site {to}");
             return Err((Rule::NothingLost, how));
         }

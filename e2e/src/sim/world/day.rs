@@ -1,11 +1,10 @@
 //! A day of a group that encrypts everything but what an explicit deny names, with keys that live as long as usual and
 //! the accidents of a day.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::World;
 use crate::sim::audit::{Broken, Violation};
-use crate::sim::chance::Chance;
 use crate::sim::faults::Schedule;
 use crate::sim::plant::Plant;
 use crate::sim::policy::everything;
@@ -24,10 +23,8 @@ const CLOCKS: [u64; 4] = [1_000_000, 1_000_060, 999_950, 1_000_100];
 impl World {
     /// A world that sees one day.
     pub(in crate::sim) fn day(seed: u64, plant: Option<Plant>) -> Self {
-        let (start, chance) = (Instant::now(), Chance::new(seed, 1));
-        let schedule = Schedule::day(start, SERVERS);
-        let counts = (SERVERS, CLOCKS.len());
-        let mut world = Self::with(seed, plant, start, chance, counts, schedule);
+        let mut world = Self::calm(seed, plant, SERVERS, CLOCKS.len());
+        world.schedule = Schedule::day(world.start, SERVERS);
         world.pause = PAUSE;
         for (site, rate) in world.sites.iter_mut().zip(CLOCKS) {
             site.clock.rate = rate;

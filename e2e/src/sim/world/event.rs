@@ -1,7 +1,7 @@
 //! One event in a world whose keys live for long, so that no rekey on schedule sets right what it did.
 
 use crds::member_config::FailureMode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crds::policy::ValidatedPolicy;
 use keyserver_core::server::AdminRequest;
@@ -9,12 +9,9 @@ use keyserver_core::server::AdminRequest;
 use super::World;
 use crate::sim::Event;
 use crate::sim::audit::{Broken, Rule, Violation};
-use crate::sim::chance::Chance;
-use crate::sim::faults::{Fault, Schedule};
+use crate::sim::faults::Fault;
 use crate::sim::policy::everything;
 
-/// Key servers and members.
-const COUNTS: (usize, usize) = (3, 5);
 /// How long the group runs before: the last rekey is delivered.
 const BEFORE: Duration = Duration::from_secs(100);
 /// How long a member may take to get keys when it starts.
@@ -24,8 +21,8 @@ const HEALED: Duration = Duration::from_secs(20);
 
 impl World {
     pub(in crate::sim) fn for_event(seed: u64) -> Self {
-        let (start, chance) = (Instant::now(), Chance::new(seed, 1));
-        Self::with(seed, None, start, chance, COUNTS, Schedule::default())
+        let (servers, sites) = (3, 5);
+        Self::calm(seed, None, servers, sites)
     }
 
     pub(in crate::sim) fn meet(mut self, event: Event) -> Result<Duration, Violation> {

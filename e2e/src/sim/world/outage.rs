@@ -1,14 +1,13 @@
 //! One outage of key servers, from its beginning to the time when everything is in order again.
 
 use crds::member_config::FailureMode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use keyserver_core::server::Role;
 
 use super::World;
 use crate::sim::audit::{Broken, Rule, Violation};
-use crate::sim::chance::Chance;
-use crate::sim::faults::{Fault, Schedule};
+use crate::sim::faults::Fault;
 use crate::sim::network::Host;
 use crate::sim::policy::policy;
 use crate::sim::server::Server;
@@ -29,8 +28,7 @@ impl World {
             Outage::TwoOfFive => 5,
             Outage::OneOfTwo => 2,
         };
-        let (start, chance) = (Instant::now(), Chance::new(seed, 1));
-        Self::with(seed, None, start, chance, (servers, 5), Schedule::default())
+        Self::calm(seed, None, servers, 5)
     }
 
     pub(in crate::sim) fn survive(mut self, outage: Outage) -> Result<Survived, Violation> {
@@ -90,12 +88,9 @@ impl World {
 
     /// Rekeys that whoever is ahead knows of.
     fn rekeys(&self) -> u64 {
-        let status = |server: &Server| {
-            server
-                .group_status(self.now)
-                .map_or(0, |status| status.generation)
-        };
-        self.servers.iter().map(status).max().unwrap_or(0)
+        let all = self.servers.iter();
+        let statuses = all.filter_map(|server| server.group_status(self.now));
+        statuses.map(|status| status.generation).max().unwrap_or(0)
     }
 
     /// Who has no quorum says so and changes nothing, and at most one leads.

@@ -45,11 +45,8 @@ impl World {
             self.count_rekey(number, &datagram.payload);
             if let Some(to) = site::at(datagram.remote.ip(), self.sites.len()) {
                 self.note("server", &datagram.payload);
-                self.send(
-                    Host::Server(number),
-                    Host::Site(to),
-                    Load::Message(datagram),
-                );
+                let message = Load::Message(datagram);
+                self.send(Host::Server(number), Host::Site(to), message);
             }
         }
         while let Some(proposal) = self.servers[number].core.poll_proposal() {
@@ -81,10 +78,10 @@ impl World {
         let Some(index) = self.servers[number].core.awaits_replication() else {
             return false;
         };
-        let linked = self.linked();
+        let links = self.links();
         let copies = self.consensus.copies.iter().enumerate();
         let held = copies
-            .filter(|(other, _)| *other != number && linked[number][*other])
+            .filter(|(other, _)| *other != number && links[number][*other])
             .all(|(_, copy)| copy.stored as u64 >= index);
         if held {
             let now = self.servers[number].shows(self.now);
@@ -221,11 +218,8 @@ impl World {
             let to = { servers }.find(|to| server::address(*to).ip() == datagram.remote.ip());
             if let Some(to) = to {
                 self.note("site", &datagram.payload);
-                self.send(
-                    Host::Site(number),
-                    Host::Server(to),
-                    Load::Message(datagram),
-                );
+                let message = Load::Message(datagram);
+                self.send(Host::Site(number), Host::Server(to), message);
             }
         }
         Ok(progress)

@@ -76,8 +76,10 @@ impl World {
 
     /// Gives a member that was evicted what another one has.
     fn feed_evicted(&mut self) -> Result<(), Broken> {
-        if !self.planted && self.ask_eviction() {
-            self.planted = true;
+        if !self.planted {
+            let before = self.evicted.len();
+            self.fault(Fault::Evict(0));
+            self.planted = self.evicted.len() > before;
         }
         let Some(mut plane) = self.last_plane.take() else {
             return Ok(());
@@ -92,11 +94,5 @@ impl World {
             .retain(|association| self.audit.is_newer(evicted, association.spi.0));
         let life = self.sites[evicted].life;
         self.audit.installed(evicted, life, &plane)
-    }
-
-    fn ask_eviction(&mut self) -> bool {
-        let before = self.evicted.len();
-        self.fault(Fault::Evict(0));
-        self.evicted.len() > before
     }
 }
