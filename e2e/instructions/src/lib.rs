@@ -21,6 +21,18 @@ pub struct Case {
     pub prepare: fn() -> Box<dyn FnMut()>,
 }
 
+impl Case {
+    /// A case of which one call does one unit.
+    fn single(name: &'static str, unit: &'static str, prepare: fn() -> Box<dyn FnMut()>) -> Self {
+        Self {
+            name,
+            unit,
+            units: 1,
+            prepare,
+        }
+    }
+}
+
 /// All cases, in the order of the table.
 pub fn cases() -> Vec<Case> {
     let mut cases = packet_path::cases();

@@ -16,7 +16,7 @@ use gikev2::wire::{
     IdType, Identification, KeyWrapId, Message, Payload, PortRange, RekeySaPolicy, RekeySpi,
     SaPolicy, SequenceNumbersId, Spi, TrafficSelector, Transform,
 };
-use gikev2::{Entropy, Secret, Transmit};
+use gikev2::{Entropy, Secret};
 
 use crate::Case;
 
@@ -60,6 +60,16 @@ fn member_identity() -> Identification {
 
 fn shared_key() -> Secret {
     Secret::from_slice(b"a key of the bench, thirty-two o")
+}
+
+/// A key server that knows the key of one member.
+pub(crate) fn responder_config() -> responder::Config {
+    let mut config = responder::Config::new(Identification::fqdn("ks-0.keyserver.getvpn"));
+    config.pre_shared_keys = Some(Box::new(OneKey {
+        identity: member_identity(),
+        key: shared_key(),
+    }));
+    config
 }
 
 /// Policy of a group with a Rekey SA and so many data SAs.
@@ -139,14 +149,9 @@ impl World {
     fn new(choice: KeyExchangeChoice) -> Self {
         let now = Instant::now();
         let mut entropy = Counted(1);
-        let mut config = responder::Config::new(Identification::fqdn("ks-0.keyserver.getvpn"));
-        config.pre_shared_keys = Some(Box::new(OneKey {
-            identity: member_identity(),
-            key: shared_key(),
-        }));
         Self {
             now,
-            server: Responder::new(config, now, &mut entropy),
+            server: Responder::new(responder_config(), now, &mut entropy),
             entropy,
             choice,
             members: 0,
@@ -174,43 +179,27 @@ impl World {
             prf: Prf::HmacSha256,
             key_exchange: self.choice,
         }];
-        let mut member = Initiator::new(config, address, Self::SERVER, self.now, &mut self.entropy);
+        let (now, server, entropy) = (self.now, &mut self.server, &mut self.entropy);
+        let mut member = Initiator::new(config, address, Self::SERVER, now, entropy);
         let mut sent = Vec::new();
         loop {
             let mut to_server = VecDeque::new();
-            while let Some(Transmit {
-                local,
-                remote,
-                payload,
-            }) = member.poll_transmit()
-            {
-                to_server.push_back((remote, local, payload));
+            while let Some(datagram) = member.poll_transmit() {
+                to_server.push_back((datagram.remote, datagram.local, datagram.payload));
             }
             for (local, remote, payload) in to_server {
-                self.server.handle_datagram(
-                    self.now,
-                    0,
-                    local,
-                    remote,
-                    &payload,
-                    &mut self.entropy,
-                );
+                server.handle_datagram(now, 0, local, remote, &payload, entropy);
                 sent.push(payload);
             }
-            while let Some(event) = self.server.poll_event() {
+            while let Some(event) = server.poll_event() {
                 if let responder::Event::Registration { handle, .. } = event {
-                    self.server
-                        .accept(self.now, handle, grant(), &mut self.entropy)
-                        .expect("an open request");
+                    let accepted = server.accept(now, handle, grant(), entropy);
+                    accepted.expect("an open request");
                 }
             }
-            while let Some(Transmit {
-                local,
-                remote,
-                payload,
-            }) = self.server.poll_transmit()
-            {
-                member.handle_datagram(self.now, 0, remote, local, &payload, &mut self.entropy);
+            while let Some(datagram) = server.poll_transmit() {
+                let (local, remote) = (datagram.remote, datagram.local);
+                member.handle_datagram(now, 0, local, remote, &datagram.payload, entropy);
             }
             match member.poll_event() {
                 Some(initiator::Event::Registered(_)) => return sent,
@@ -245,12 +234,7 @@ fn group_policy() -> Box<dyn FnMut()> {
 
 /// The cases of this file.
 pub fn cases() -> Vec<Case> {
-    let case = |name, unit, prepare| Case {
-        name,
-        unit,
-        units: 1,
-        prepare,
-    };
+    let (case, both_ends) = (Case::single, "registration, both ends");
     vec![
         case("parse-ike-sa-init", "message", first_message),
         case(
@@ -258,10 +242,10 @@ pub fn cases() -> Vec<Case> {
             "payload",
             group_policy,
         ),
-        case("registration-x25519", "registration, both ends", || {
+        case("registration-x25519", both_ends, || {
             registration(KeyExchangeChoice::X25519)
         }),
-        case("registration-hybrid", "registration, both ends", || {
+        case("registration-hybrid", both_ends, || {
             registration(KeyExchangeChoice::X25519MlKem768)
         }),
     ]

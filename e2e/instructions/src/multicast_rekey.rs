@@ -10,9 +10,8 @@ use crds::policy::{
     RegistrationPolicy, RekeyPolicy, RekeyTransport, Rule, SecurityAssociationPolicy,
     SignatureAlgorithm, ValidatedPolicy,
 };
-use gikev2::exchange::authentication::PreSharedKeys;
+use gikev2::Entropy;
 use gikev2::wire::Identification;
-use gikev2::{Entropy, Secret};
 use keyserver_core::audit::AuditEvent;
 use keyserver_core::identity::MemberIdentity;
 use keyserver_core::secret::SecretBytes;
@@ -22,7 +21,7 @@ use keyserver_core::state::command::{self, Command, CommandKey, Register};
 use keyserver_core::state::key_tree::JOIN_ENTROPY_OCTETS;
 
 use crate::Case;
-use crate::messages::Counted;
+use crate::messages::{Counted, responder_config};
 
 const GROUP: &str = "branch";
 const GROUP_ID: u32 = 1234;
@@ -35,16 +34,8 @@ const SIGNING_KEY: [u8; 48] = [
 /// Between two rekeys, so that nothing of one is left at the next.
 const PAUSE: Duration = Duration::from_secs(120);
 
-struct Nobody;
-
-impl PreSharedKeys for Nobody {
-    fn key(&self, _: &Identification) -> Option<&Secret> {
-        None
-    }
-}
-
 /// A key server that leads, with its log and nobody else.
-pub(crate) struct Primary {
+struct Primary {
     server: KeyServer,
     now: Instant,
     entropy: Counted,
@@ -53,21 +44,19 @@ pub(crate) struct Primary {
 }
 
 impl Primary {
-    pub(crate) fn new() -> Self {
+    fn new() -> Self {
         let now = Instant::now();
         let mut entropy = Counted(1);
-        let mut responder =
-            gikev2::responder::Config::new(Identification::fqdn("ks-0.keyserver.getvpn"));
-        responder.pre_shared_keys = Some(Box::new(Nobody));
         let config = Config {
             name: "ks-0".to_owned(),
             addresses: vec![address().ip()],
             port: 848,
             fragment_size: 1_200,
             ends_with_certificate: true,
-            responder,
+            responder: responder_config(),
         };
-        let server = KeyServer::new(config, State::new(), now, 0, &mut entropy);
+        let mut server = KeyServer::new(config, State::new(), now, 0, &mut entropy);
+        server.handle_role(now, Role::Primary, 1, &mut entropy);
         let mut primary = Self {
             server,
             now,
@@ -75,9 +64,6 @@ impl Primary {
             index: 0,
             datagrams: 0,
         };
-        primary
-            .server
-            .handle_role(now, Role::Primary, 1, &mut primary.entropy);
         primary.put(policy());
         primary
     }
@@ -95,7 +81,7 @@ impl Primary {
     }
 
     /// Makes other groups, and waits until they have keys.
-    pub(crate) fn add_groups(&mut self, count: u32) {
+    fn add_groups(&mut self, count: u32) {
         for number in 1..=count {
             self.put(GroupPolicy {
                 name: format!("{GROUP}-{number}"),
@@ -119,7 +105,7 @@ impl Primary {
     }
 
     /// A member registers; what follows from it is done, and looked for again.
-    pub(crate) fn admit(&mut self, number: u32) {
+    fn admit(&mut self, number: u32) {
         self.register(number);
         self.settle();
         black_box(self.server.poll_timeout(self.now));
@@ -180,14 +166,9 @@ impl Primary {
             while let Some(event) = self.server.poll_audit() {
                 if let AuditEvent::SigningKeyNeeded { group_id, .. } = event {
                     let key = SecretBytes::new(SIGNING_KEY.to_vec());
+                    let label = "rekey".to_owned();
                     self.server
-                        .handle_signing_key(
-                            self.now,
-                            group_id,
-                            "rekey".to_owned(),
-                            key,
-                            &mut self.entropy,
-                        )
+                        .handle_signing_key(self.now, group_id, label, key, &mut self.entropy)
                         .expect("a usable key");
                     rest = false;
                 }
@@ -284,12 +265,7 @@ fn registrations(groups: u32) -> Box<dyn FnMut()> {
 
 /// The cases of this file.
 pub fn cases() -> Vec<Case> {
-    let case = |name, unit, prepare| Case {
-        name,
-        unit,
-        units: 1,
-        prepare,
-    };
+    let case = Case::single;
     let (rekey, registration) = ("rekey, key server", "registration, key server");
     vec![
         case("multicast-rekey-to-1-member", rekey, || rekeys(1)),

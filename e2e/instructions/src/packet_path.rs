@@ -9,10 +9,9 @@ use gm_core::data_plane::{
     AntiReplay, DataPlane, Direction, Group, Pseudotime, SecurityAssociation,
 };
 use gm_core::drop_reason::DropCounters;
-use gm_core::esp::Encapsulation;
 use gm_core::esp::aead::ICV;
 use gm_core::esp::{AeadProvider, AuthenticationFailed, KeyFingerprint, PacketAead};
-use gm_core::esp::{Algorithm, KeyMaterial, SenderId, Spi};
+use gm_core::esp::{Algorithm, Encapsulation, KeyMaterial, SenderId, Spi};
 use gm_core::ip::Family;
 use gm_core::ip::flow::{Flow, number};
 use gm_core::ip::virtio::{Segmentation, VirtioHeader};
@@ -80,11 +79,17 @@ pub const BARE: Features = Features {
     anti_replay: AntiReplay::NONE,
 };
 
-fn rule(source: [Ipv4Addr; 2], destination: [Ipv4Addr; 2]) -> Rule {
+/// [`BARE`] with so many rules before the one that matches.
+const fn with_rules(rules: u32) -> Features {
+    Features { rules, ..BARE }
+}
+
+/// Protects what addresses from `first` to `last` send each other.
+fn rule(first: u32, last: u32) -> Rule {
     Rule {
         selector: Selector {
-            source: AddressRange::V4(source[0], source[1]),
-            destination: AddressRange::V4(destination[0], destination[1]),
+            source: AddressRange::V4(first.into(), last.into()),
+            destination: AddressRange::V4(first.into(), last.into()),
             protocol: None,
             source_ports: 0..=u16::MAX,
             destination_ports: 0..=u16::MAX,
@@ -95,14 +100,9 @@ fn rule(source: [Ipv4Addr; 2], destination: [Ipv4Addr; 2]) -> Rule {
 
 /// So many rules for other networks, then one for all addresses.
 fn rules(others: u32) -> Vec<Rule> {
-    let all = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::BROADCAST];
     (0..others)
-        .map(|at| {
-            let network = Ipv4Addr::from(0xac10_0000 + (at << 8));
-            let last = Ipv4Addr::from(0xac10_00ff + (at << 8));
-            rule([network, last], [network, last])
-        })
-        .chain([rule(all, all)])
+        .map(|at| rule(0xac10_0000 + (at << 8), 0xac10_00ff + (at << 8)))
+        .chain([rule(0, u32::MAX)])
         .collect()
 }
 
@@ -142,6 +142,12 @@ fn plane(features: &Features, sender: u32, now: Instant) -> DataPlane {
             .collect(),
         ..DataPlane::default()
     }
+}
+
+/// The keys and rules of the member with this Sender-ID.
+fn install(features: Features, sender: u32, now: Instant, ciphers: &dyn AeadProvider) -> Installed {
+    let plane = plane(&features, sender, now);
+    Installed::new(&plane, 1, LINK_MTU, &mut Registry::default(), ciphers).expect("sound")
 }
 
 /// Takes trains and keeps nothing.
@@ -226,15 +232,7 @@ pub fn sealing(
     provider: &dyn AeadProvider,
 ) -> impl FnMut() + use<> {
     let now = Instant::now();
-    let mut registry = Registry::default();
-    let installed = Installed::new(
-        &plane(&features, 1, now),
-        1,
-        LINK_MTU,
-        &mut registry,
-        provider,
-    )
-    .expect("sound");
+    let installed = install(features, 1, now, provider);
     let mut outbound = Outbound::new(Arc::new(DropCounters::default()), 1);
     let master = read(train);
     let mut buffer = master.clone();
@@ -254,17 +252,7 @@ pub fn passing(
     provider: &dyn AeadProvider,
 ) -> impl FnMut() + use<> {
     let now = Instant::now();
-    let install = |sender| {
-        Installed::new(
-            &plane(&features, sender, now),
-            1,
-            LINK_MTU,
-            &mut Registry::default(),
-            provider,
-        )
-        .expect("sound")
-    };
-    let (sender, receiver) = (install(1), install(2));
+    let [sender, receiver] = [1, 2].map(|id| install(features, id, now, provider));
     let mut outbound = Outbound::new(Arc::new(DropCounters::default()), 1);
     let mut inbound = Inbound::new(16);
     let master = read(train);
@@ -313,16 +301,13 @@ fn search(others: u32) -> Box<dyn FnMut()> {
     })
 }
 
-/// A 64-octet datagram of a known flow under so many rules.
-fn known_flow(others: u32) -> Box<dyn FnMut()> {
-    Box::new(sealing(
-        Features {
-            rules: others,
-            ..BARE
-        },
-        false,
-        &NoCipher,
-    ))
+fn sealing_trains(features: Features) -> Box<dyn FnMut()> {
+    Box::new(sealing(features, true, &NoCipher))
+}
+
+/// A 64-octet datagram of a known flow.
+fn sealing_64(features: Features) -> Box<dyn FnMut()> {
+    Box::new(sealing(features, false, &NoCipher))
 }
 
 fn passing_trains(features: Features) -> Box<dyn FnMut()> {
@@ -341,12 +326,7 @@ fn replay() -> Box<dyn FnMut()> {
 
 /// The cases of this file.
 pub fn cases() -> Vec<Case> {
-    let packet = |name, prepare| Case {
-        name,
-        unit: "packet",
-        units: 1,
-        prepare,
-    };
+    let packet = |name, prepare| Case::single(name, "packet", prepare);
     let train = |name, prepare| Case {
         name,
         unit: "packet of a train",
@@ -354,19 +334,12 @@ pub fn cases() -> Vec<Case> {
         prepare,
     };
     vec![
-        train("seal-train-all-features", || {
-            Box::new(sealing(ALL, true, &NoCipher))
-        }),
-        train("seal-train-bare", || {
-            Box::new(sealing(BARE, true, &NoCipher))
-        }),
+        train("seal-train-all-features", || sealing_trains(ALL)),
+        train("seal-train-bare", || sealing_trains(BARE)),
         train("seal-and-open-train-all-features", || passing_trains(ALL)),
         train("seal-and-open-train-bare", || passing_trains(BARE)),
         train("seal-and-open-train-100-rules", || {
-            passing_trains(Features {
-                rules: ALL.rules,
-                ..BARE
-            })
+            passing_trains(with_rules(ALL.rules))
         }),
         train("seal-and-open-train-seven-associations", || {
             passing_trains(Features {
@@ -390,15 +363,17 @@ pub fn cases() -> Vec<Case> {
                 ..BARE
             })
         }),
-        packet("seal-64-all-features", || {
-            Box::new(sealing(ALL, false, &NoCipher))
-        }),
-        packet("seal-64-bare", || Box::new(sealing(BARE, false, &NoCipher))),
+        packet("seal-64-all-features", || sealing_64(ALL)),
+        packet("seal-64-bare", || sealing_64(BARE)),
         packet("seal-and-open-64-all-features", || {
             Box::new(passing(ALL, false, &NoCipher))
         }),
-        packet("seal-64-of-known-flow-10-rules", || known_flow(10)),
-        packet("seal-64-of-known-flow-1000-rules", || known_flow(1000)),
+        packet("seal-64-of-known-flow-10-rules", || {
+            sealing_64(with_rules(10))
+        }),
+        packet("seal-64-of-known-flow-1000-rules", || {
+            sealing_64(with_rules(1000))
+        }),
         packet("search-of-10-rules", || search(10)),
         packet("search-of-1000-rules", || search(1000)),
         packet("replay-check-and-accept", replay),
