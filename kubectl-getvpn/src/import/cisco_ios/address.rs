@@ -22,24 +22,16 @@ pub(super) fn wildcard(address: Ipv4Addr, mask: Ipv4Addr) -> Option<Vec<IpNet>> 
     let (address, mask) = (u32::from(address), u32::from(mask));
     let trailing = mask.trailing_ones();
     let length = u8::try_from(32_u32.saturating_sub(trailing)).ok()?;
-    // Bits above the run at the end that may differ too.
-    let gaps: Vec<u32> = (trailing..32)
-        .filter(|bit| mask & (1_u32 << bit) != 0)
-        .collect();
-    if gaps.len() > MOST_PREFIXES.ilog2() as usize {
-        return None;
+    let mut starts = vec![address & !mask];
+    // Each bit above the run at the end that may differ too doubles the prefixes.
+    for bit in (trailing..32).filter(|bit| mask & (1 << bit) != 0) {
+        starts.extend(starts.clone().iter().map(|start| start | (1 << bit)));
+        if starts.len() > MOST_PREFIXES {
+            return None;
+        }
     }
-    let base = address & !mask;
-    (0..1_u32 << gaps.len())
-        .map(|choice| {
-            let chosen = gaps
-                .iter()
-                .enumerate()
-                .filter(|(index, _)| choice & (1 << index) != 0)
-                .fold(base, |all, (_, bit)| all | (1_u32 << bit));
-            Ipv4Net::new(chosen.into(), length).ok().map(IpNet::V4)
-        })
-        .collect()
+    let net = |start: u32| Ipv4Net::new(start.into(), length).ok().map(IpNet::V4);
+    starts.into_iter().map(net).collect()
 }
 
 /// The smallest prefix that holds all that an address and a wildcard mask stand for.
@@ -80,27 +72,8 @@ pub(super) fn without(whole: IpNet, hole: IpNet) -> Vec<IpNet> {
     if !whole.contains(&hole) {
         return vec![whole];
     }
-    let mut left = Vec::new();
-    let mut rest = whole;
-    while rest != hole
-        && let Some((kept, next)) = halves(rest, hole)
-    {
-        left.push(kept);
-        rest = next;
-    }
-    left
-}
-
-/// The half of `whole` that does not hold `hole`, and the one that does.
-fn halves(whole: IpNet, hole: IpNet) -> Option<(IpNet, IpNet)> {
-    let length = whole.prefix_len().checked_add(1)?;
-    let mut subnets = whole.subnets(length).ok()?;
-    let (low, high) = (subnets.next()?, subnets.next()?);
-    Some(if low.contains(&hole) {
-        (high, low)
-    } else {
-        (low, high)
-    })
+    let halves = whole.subnets(whole.prefix_len() + 1).into_iter().flatten();
+    halves.flat_map(|half| without(half, hole)).collect()
 }
 
 /// Whether an address is a multicast address that routers forward.
