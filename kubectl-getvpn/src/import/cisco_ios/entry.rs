@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use ipnet::IpNet;
 
 use super::address;
-use super::grammar::unique;
+use super::grammar::{is_one_of, unique};
 use super::port::{self, TCP, UDP};
 
 /// What a line of an access list says.
@@ -92,9 +92,7 @@ impl<'a> Words<'a> {
     }
 
     pub(super) fn take(&mut self, keyword: &str) -> bool {
-        let found = self
-            .peek()
-            .is_some_and(|word| word.eq_ignore_ascii_case(keyword));
+        let found = self.peek().is_some_and(|word| is_one_of(word, &[keyword]));
         if found {
             self.next();
         }
@@ -282,17 +280,12 @@ pub(super) fn ports(words: &mut Words<'_>) -> Result<Vec<(u16, u16)>, Problem> {
 
 /// What is left of a line: `log` means nothing for the traffic, all else narrows it.
 fn conditions(words: &mut Words<'_>) -> Vec<String> {
-    let mut conditions: Vec<String> = Vec::new();
-    while let Some(word) = words.next() {
+    std::iter::from_fn(|| words.next())
         // How many packets it fitted, as `show access-lists` tells.
-        if word.starts_with('(') {
-            break;
-        }
-        if !matches!(word.to_ascii_lowercase().as_str(), "log" | "log-input") {
-            conditions.push(word.to_owned());
-        }
-    }
-    conditions
+        .take_while(|word| !word.starts_with('('))
+        .filter(|word| !is_one_of(word, &["log", "log-input"]))
+        .map(str::to_owned)
+        .collect()
 }
 
 #[cfg(test)]

@@ -122,30 +122,20 @@ fn known(commands: Commands, words: &[String]) -> Option<Known> {
     for (index, word) in words.iter().enumerate() {
         let here = |command: &Vec<&'static str>| command.get(index).copied();
         let lower = word.to_ascii_lowercase();
-        let exact = left
-            .iter()
-            .any(|command| here(command) == Some(lower.as_str()));
-        let free = left
-            .iter()
-            .any(|command| matches!(here(command), None | Some("*")));
-        let wanted = if exact {
-            Some(lower)
-        } else if free {
-            None
-        } else {
-            let keywords = left.iter().filter_map(here).filter(|it| *it != ".");
-            Some(unique(&lower, keywords)?.to_owned())
-        };
-        match wanted {
-            Some(keyword) => {
-                left.retain(|command| here(command) == Some(keyword.as_str()));
-                full.push(keyword);
-            }
-            None => {
-                left.retain(|command| matches!(here(command), None | Some("*")));
-                full.push(word.clone());
-            }
+        let is_free = |command: &Vec<&'static str>| matches!(here(command), None | Some("*"));
+        let exact = left.iter().filter_map(here).any(|it| it == lower);
+        if !exact && left.iter().any(is_free) {
+            left.retain(is_free);
+            full.push(word.clone());
+            continue;
         }
+        let keyword = if exact {
+            lower.as_str()
+        } else {
+            unique(&lower, left.iter().filter_map(here).filter(|it| *it != "."))?
+        };
+        left.retain(|command| here(command) == Some(keyword));
+        full.push(keyword.to_owned());
     }
     let complete = left
         .iter()
@@ -154,6 +144,11 @@ fn known(commands: Commands, words: &[String]) -> Option<Known> {
         words: full,
         complete,
     })
+}
+
+/// Whether a word is one of these keywords, in any case.
+pub(super) fn is_one_of(word: &str, keywords: &[&str]) -> bool {
+    keywords.iter().any(|it| word.eq_ignore_ascii_case(it))
 }
 
 /// The one keyword that a word is or begins.
@@ -213,9 +208,7 @@ pub(super) fn begins_command(words: &[String]) -> bool {
         return false;
     };
     is_other(first, false)
-        || ["no", "default", "exit", "end", "do", "quit"]
-            .iter()
-            .any(|word| first.eq_ignore_ascii_case(word))
+        || is_one_of(first, &["no", "default", "exit", "end", "do", "quit"])
         || Mode::ALL
             .iter()
             .filter(|mode| **mode != Mode::ObjectGroup)

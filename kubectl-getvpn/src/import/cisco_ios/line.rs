@@ -1,5 +1,7 @@
 //! What stands on a line beside a command: prompts, remarks, messages of the router and banners.
 
+use super::grammar::is_one_of;
+
 /// Where a line comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Prompt {
@@ -99,10 +101,7 @@ pub(super) fn words(content: &str) -> Vec<String> {
         "snmp-server",
         "enable",
     ];
-    let is_free = content
-        .split_whitespace()
-        .take(3)
-        .any(|word| free.iter().any(|it| word.eq_ignore_ascii_case(it)));
+    let is_free = words.clone().take(3).any(|word| is_one_of(&word, &free));
     if is_free {
         words.collect()
     } else {
@@ -146,16 +145,12 @@ pub(super) fn continues_entry(words: &[String]) -> bool {
     ];
     let follower = |index: usize| words.get(index).map_or("", String::as_str);
     let first = follower(0);
-    let entry = ["permit", "deny", "remark", "evaluate"]
-        .iter()
-        .any(|action| follower(1).eq_ignore_ascii_case(action));
-    INNER.iter().any(|word| first.eq_ignore_ascii_case(word))
+    let entry = is_one_of(follower(1), &["permit", "deny", "remark", "evaluate"]);
+    let kinds = ["network", "service", "ip", "v6-network", "v6-service"];
+    is_one_of(first, &INNER)
         || (first.starts_with(|c: char| c.is_ascii_digit() || c == '.' || c == ':') && !entry)
         || (first.contains("::") && !entry)
-        || (first.eq_ignore_ascii_case("object-group")
-            && !["network", "service", "ip", "v6-network", "v6-service"]
-                .iter()
-                .any(|kind| follower(1).eq_ignore_ascii_case(kind)))
+        || (first.eq_ignore_ascii_case("object-group") && !is_one_of(follower(1), &kinds))
 }
 
 /// Adds the rest of a wrapped line. Terminals break in the middle of an address too.

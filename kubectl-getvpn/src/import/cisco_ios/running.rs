@@ -11,7 +11,7 @@ use super::grammar::{self, Mode};
 use super::line::{self, Prompt};
 use super::statement::Statement;
 use super::text;
-use access_list::{is_remark, unnumbered};
+use access_list::{is_remark, number_at, unnumbered};
 pub(super) use name::interface_name;
 use name::key;
 
@@ -49,12 +49,11 @@ pub(super) fn configuration(text: &str) -> Vec<Statement> {
         if line::is_message(content) {
             continue;
         }
-        if let Some(end) = line::banner_end(content) {
-            let ends = rest.clone().position(|(_, line)| line.contains(end));
-            if let Some(length) = ends {
-                rest.nth(length);
-                continue;
-            }
+        if let Some(end) = line::banner_end(content)
+            && let Some(length) = rest.clone().position(|(_, line)| line.contains(end))
+        {
+            rest.nth(length);
+            continue;
         }
         let words = line::words(content);
         if words.is_empty() {
@@ -170,11 +169,8 @@ impl Running {
             return act(self, 0, known.words);
         }
         // Only interfaces know a crypto map without a number.
-        let interface = self
-            .root
-            .below
-            .iter()
-            .rposition(|it| it.mode == Mode::Interface);
+        let mut globals = self.root.below.iter();
+        let interface = globals.rposition(|it| it.mode == Mode::Interface);
         if let (Some(index), Some(known)) = (interface, Mode::Interface.knows(bare))
             && known.words.iter().any(|word| word == "map")
             && (known.complete || negated)
@@ -226,21 +222,21 @@ impl Running {
         if mode == Mode::AccessList {
             return self.entry(line, words);
         }
-        if mode == Mode::Global && is(0, "access-list") {
-            let number = words.get(1).and_then(|word| word.parse::<u32>().ok());
-            if let Some(number) = number {
-                let kind = if matches!(number, 1..=99 | 1300..=1999) {
-                    "standard"
-                } else {
-                    "extended"
-                };
-                let list = ["ip", "access-list", kind, &number.to_string()].map(str::to_owned);
-                self.add(line, list.to_vec());
-                let entry = words.split_off(2);
-                let known = Mode::AccessList.knows(&entry);
-                self.entry(line, known.map_or(entry, |known| known.words));
-                return self.leave();
-            }
+        if mode == Mode::Global
+            && is(0, "access-list")
+            && let Some(number) = number_at(&words, 1)
+        {
+            let kind = if matches!(number, 1..=99 | 1300..=1999) {
+                "standard"
+            } else {
+                "extended"
+            };
+            let list = ["ip", "access-list", kind, &number.to_string()].map(str::to_owned);
+            self.add(line, list.to_vec());
+            let entry = words.split_off(2);
+            let known = Mode::AccessList.knows(&entry);
+            self.entry(line, known.map_or(entry, |known| known.words));
+            return self.leave();
         }
         if mode == Mode::Global && is(1, "access-list") && is(2, "resequence") {
             return self.resequence(&words);
@@ -250,17 +246,12 @@ impl Running {
             return;
         };
         let wanted = key(opened, &words);
-        let present = self
-            .at(depth)
-            .below
-            .iter()
-            .position(|it| it.mode == opened && key(opened, &it.words) == wanted);
-        let index = match present {
-            Some(index) => {
-                if let Some(statement) = self.at(depth).below.get_mut(index)
-                    && words.len() >= statement.words.len()
-                {
-                    statement.words = words;
+        let is_same = |it: &Statement| it.mode == opened && key(opened, &it.words) == wanted;
+        let below = &mut self.at(depth).below;
+        let index = match below.iter_mut().enumerate().find(|(_, it)| is_same(it)) {
+            Some((index, present)) => {
+                if words.len() >= present.words.len() {
+                    present.words = words;
                 }
                 index
             }
@@ -282,7 +273,7 @@ impl Running {
                 .retain(|it| it.mode != Mode::AccessList || it.words.last() != name.as_ref());
             return;
         }
-        let number = words.first().and_then(|word| word.parse::<u32>().ok());
+        let number = number_at(&words, 0);
         let opened = mode.opened(&words);
         let below = &mut self.at(depth).below;
         match (mode, number) {

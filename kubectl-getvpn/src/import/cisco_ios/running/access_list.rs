@@ -7,6 +7,11 @@ use crate::import::cisco_ios::statement::Statement;
 /// Distance of the numbers that entries of access lists get by themselves.
 const STEP: u32 = 10;
 
+/// A word as the number of a list or of an entry.
+pub(super) fn number_at(words: &[String], index: usize) -> Option<u32> {
+    words.get(index)?.parse().ok()
+}
+
 /// The words of an entry without its number.
 pub(super) fn unnumbered(words: &[String]) -> &[String] {
     match words {
@@ -26,7 +31,7 @@ impl Running {
     pub(super) fn entry(&mut self, line: usize, words: Vec<String>) {
         let depth = self.open.len();
         let below = &mut self.at(depth).below;
-        let number = words.first().and_then(|word| word.parse::<u32>().ok());
+        let number = number_at(&words, 0);
         if is_remark(&words) {
             return;
         }
@@ -56,13 +61,9 @@ impl Running {
 
     /// `ip access-list resequence NAME START STEP`.
     pub(super) fn resequence(&mut self, words: &[String]) {
-        let number = |index: usize| words.get(index).and_then(|word| word.parse::<u32>().ok());
-        let (mut place, step) = (number(4).unwrap_or(STEP), number(5).unwrap_or(STEP));
-        let lists = self
-            .root
-            .below
-            .iter_mut()
-            .filter(|it| it.mode == Mode::AccessList && it.words.last() == words.get(3));
+        let [mut place, step] = [4, 5].map(|index| number_at(words, index).unwrap_or(STEP));
+        let named = |it: &Statement| it.mode == Mode::AccessList && it.words.last() == words.get(3);
+        let lists = self.root.below.iter_mut().filter(|it| named(it));
         for entry in lists.flat_map(|list| &mut list.below) {
             if let Some(first) = entry.words.first_mut()
                 && first.parse::<u32>().is_ok()
