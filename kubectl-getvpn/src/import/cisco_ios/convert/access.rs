@@ -1,5 +1,7 @@
 //! Who may join: authentication, identity and authorization.
 
+use std::collections::BTreeSet;
+
 use ipnet::IpNet;
 
 use super::Plan;
@@ -195,12 +197,7 @@ fn subjects(identity: &CryptoIdentity) -> Option<Vec<String>> {
         .iter()
         .flat_map(|pattern| [pattern.clone(), format!("{pattern},*")])
         .collect();
-    let fits = patterns.len() <= MOST
-        && patterns
-            .iter()
-            .all(|pattern| pattern.chars().count() <= LONGEST_SUBJECT);
-    let mut unique = patterns.clone();
-    unique.sort();
-    unique.dedup();
-    (fits && unique.len() == patterns.len()).then_some(patterns)
+    let short = |pattern: &String| pattern.chars().count() <= LONGEST_SUBJECT;
+    let distinct = BTreeSet::from_iter(&patterns).len() == patterns.len();
+    (patterns.len() <= MOST && patterns.iter().all(short) && distinct).then_some(patterns)
 }

@@ -157,13 +157,11 @@ fn key_servers(plan: &Plan<'_>, notes: &mut Notes) -> Node {
         } else {
             "OnDemand"
         };
+        let retry = keepalive.retry.map(|retry| retry.clamp(2, 60));
         Node::fields()
             .with("mode", mode)
             .with("periodSeconds", seconds)
-            .with_some(
-                "retryPeriodSeconds",
-                keepalive.retry.map(|retry| retry.clamp(2, 60)),
-            )
+            .with_some("retryPeriodSeconds", retry)
     });
     Node::fields()
         .with("replicas", i64::try_from(plan.addresses.len()).unwrap_or(1))

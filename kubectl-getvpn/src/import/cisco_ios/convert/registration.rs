@@ -32,16 +32,12 @@ pub(super) fn node(
         notes.add(device.source, line, Weight::Changed, message);
         member = key_server;
     }
+    let key_server = (key_server != DEFAULT_KEY_SERVER).then_some(key_server);
+    let member = (member != DEFAULT_MEMBER).then_some(member);
     Node::fields()
         .with_some("proposals", Node::list(proposals).unless_empty())
-        .with_some(
-            "keyServerLifetimeSeconds",
-            (key_server != DEFAULT_KEY_SERVER).then_some(key_server),
-        )
-        .with_some(
-            "memberLifetimeSeconds",
-            (member != DEFAULT_MEMBER).then_some(member),
-        )
+        .with_some("keyServerLifetimeSeconds", key_server)
+        .with_some("memberLifetimeSeconds", member)
         .unless_empty()
 }
 
