@@ -136,7 +136,7 @@ pub fn run(seed: u64, plant: Option<Plant>) -> Result<Report, Violation> {
 /// Runs a day of a group that encrypts everything but what an explicit deny names, with a defect when one is planted.
 /// Every datagram that leaves a machine is judged.
 pub fn run_day(seed: u64, plant: Option<Plant>) -> Result<Report, Violation> {
-    world::World::day(seed, plant).run_day()
+    world::World::day(seed, plant)
 }
 
 /// How key servers lose their quorum in [`run_outage`].
@@ -162,7 +162,7 @@ pub struct Survived {
 /// Runs a world in which nothing goes wrong but one outage, which lasts for three lives of a key. Members start again
 /// meanwhile. Key servers without a quorum must say so and change nothing, and nobody else may lead beside the primary.
 pub fn run_outage(seed: u64, outage: Outage) -> Result<Survived, Violation> {
-    world::World::for_outage(seed, outage).survive(outage)
+    world::World::survive(seed, outage)
 }
 
 /// What happens in [`run_event`].
@@ -181,7 +181,7 @@ pub enum Event {
 /// Runs a world whose keys live for an hour, in which nothing happens but `event`, and answers how long it took until
 /// everything was in order. Without a fault no packet may be lost meanwhile.
 pub fn run_event(seed: u64, event: Event) -> Result<Duration, Violation> {
-    world::World::for_event(seed).meet(event)
+    world::World::meet(seed, event)
 }
 
 /// As [`run`], and tells `listener` what happens, and when: for people who look for the cause of a violation.

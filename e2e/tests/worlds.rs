@@ -136,7 +136,7 @@ fn the_same_seed_gives_the_same_run() {
 
 #[test]
 fn every_planted_defect_is_found_by_its_rule() {
-    for plant in Plant::ALL {
+    for &plant in <Plant as clap::ValueEnum>::value_variants() {
         // Whoever has a defect may fall behind before it does worse; another seed shows that then.
         let tells = |broken: &Violation| {
             broken.rule != Rule::Converges || plant.found_by().contains(&Rule::Converges)

@@ -8,8 +8,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-pub use self::cluster::{ClusterArguments, ClusterCommand, Listing, MemberCommand, RsaCommand};
+pub use self::cluster::{ClusterCommand, Listing, MemberCommand, RsaCommand};
 use self::completion::Completer;
+pub use crate::cluster::arguments::ClusterArguments;
 pub use crate::cluster::table::Output;
 
 /// Group encrypted transport VPN: show and manage groups, key servers and members.

@@ -3,13 +3,11 @@
 use std::fmt::Debug;
 
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use kube::{Api, Client, Resource};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use zeroize::Zeroizing;
 
 use crate::error::{Doing as _, Error};
 
@@ -75,10 +73,4 @@ pub(crate) async fn delete<K: Kind>(
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
         other => other.map(drop),
     }
-}
-
-/// An entry of a Secret; `None` when it is missing or no text.
-pub(crate) fn text(secret: &Secret, entry: &str) -> Option<Zeroizing<String>> {
-    let value = secret.data.as_ref()?.get(entry)?;
-    String::from_utf8(value.0.clone()).ok().map(Zeroizing::new)
 }

@@ -22,8 +22,6 @@ use runtime::{pem, text};
 use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
-use crate::api;
-
 pub use issue::{Authority, IssueError, Issued, Purpose, Subject, requested_name};
 pub use present::present;
 
@@ -282,13 +280,19 @@ fn make(namespace: &str, group: &str) -> Result<Secret, AuthorityError> {
     Ok(secret)
 }
 
+/// An entry of a Secret; `None` when it is missing or no text.
+pub(crate) fn secret_text(secret: &Secret, entry: &str) -> Option<Zeroizing<String>> {
+    let value = secret.data.as_ref()?.get(entry)?;
+    String::from_utf8(value.0.clone()).ok().map(Zeroizing::new)
+}
+
 fn read(name: &str, secret: &Secret) -> Result<GroupAuthorities, AuthorityError> {
     let damaged = |cause: String| AuthorityError::Damaged {
         secret: name.to_owned(),
         cause,
     };
     let text = |entry: &str| {
-        api::text(secret, entry).ok_or_else(|| damaged(format!("it has no `{entry}`")))
+        secret_text(secret, entry).ok_or_else(|| damaged(format!("it has no `{entry}`")))
     };
     let load = |certificate: &str, key: &str| {
         Authority::load(&text(certificate)?, &text(key)?)

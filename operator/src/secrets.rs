@@ -19,8 +19,9 @@ use operator_core::names;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::api::{self, text};
+use crate::api;
 use crate::apply::{Applier, aside, own};
+use crate::authority::secret_text;
 use crate::authority::{
     Authorities, Authority, AuthorityError, IssueError, Issued, Purpose, Subject, present,
 };
@@ -88,9 +89,12 @@ impl Secrets {
         purpose: Purpose,
     ) -> Result<(), Error> {
         let secret = self.read_own(inputs, name).await?;
-        let entries = secret
-            .as_ref()
-            .and_then(|secret| Some((text(secret, TLS_CERTIFICATE)?, text(secret, TLS_KEY)?)));
+        let entries = secret.as_ref().and_then(|secret| {
+            Some((
+                secret_text(secret, TLS_CERTIFICATE)?,
+                secret_text(secret, TLS_KEY)?,
+            ))
+        });
         let issued = self.current(authority, wanted, entries, purpose, name)?;
         let pem = Pem {
             certificate: &issued.certificate,
@@ -135,9 +139,12 @@ impl Secrets {
                 let theirs = self.authorities.get_or_make(namespace, group).await?;
                 trust.push_str(theirs.ike.certificate());
             }
-            let entries = secret
-                .as_ref()
-                .and_then(|secret| Some((text(secret, IKE_CHAIN)?, text(secret, IKE_KEY)?)));
+            let entries = secret.as_ref().and_then(|secret| {
+                Some((
+                    secret_text(secret, IKE_CHAIN)?,
+                    secret_text(secret, IKE_KEY)?,
+                ))
+            });
             let wanted = certificates::ike(inputs);
             let issued = self.current(authority, &wanted, entries, Purpose::Peer, &name)?;
             let pem = Pem {
@@ -196,7 +203,9 @@ impl Secrets {
             return match owned {
                 Ok(()) => self.keep_with_volumes(inputs, &present.metadata).await,
                 // Somebody who gave the key back by hand may have given it no label. It opens the volumes as it is.
-                Err(_) if text(&present, SEALING_KEY).is_some_and(|key| is_key(&key)) => Ok(()),
+                Err(_) if secret_text(&present, SEALING_KEY).is_some_and(|key| is_key(&key)) => {
+                    Ok(())
+                }
                 Err(error) => Err(error),
             };
         }

@@ -5,7 +5,6 @@
 //! `docs/benchmarks/instructions.tsv`; a case may cost [`SLACK`] more than there. They are those of the programs that the
 //! tests use: a second build of everything would take minutes to say the same, that something got dearer.
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -178,18 +177,9 @@ fn read(page: &Path) -> Result<Vec<Figure>> {
 }
 
 fn write(page: &Path, figures: &[Figure]) -> Result<()> {
-    let mut text = HEAD.to_owned();
-    for figure in figures {
-        writeln!(
-            text,
-            "{}\t{:.1}\t{}",
-            figure.name, figure.instructions, figure.unit
-        )?;
-    }
-    if let Some(directory) = page.parent() {
-        std::fs::create_dir_all(directory)?;
-    }
-    std::fs::write(page, text).with_context(|| format!("cannot write {PAGE}"))
+    let row = |it: &Figure| format!("{}\t{:.1}\t{}\n", it.name, it.instructions, it.unit);
+    let rows: String = figures.iter().map(row).collect();
+    std::fs::write(page, format!("{HEAD}{rows}")).with_context(|| format!("cannot write {PAGE}"))
 }
 
 #[cfg(test)]

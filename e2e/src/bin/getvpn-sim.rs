@@ -24,16 +24,8 @@ struct Arguments {
     #[arg(long)]
     tell: bool,
     /// Put a defect into every world
-    #[arg(long, value_parser = plant)]
+    #[arg(long, value_enum)]
     plant: Option<Plant>,
-}
-
-fn plant(text: &str) -> Result<Plant, String> {
-    let names = Plant::ALL.map(|plant| format!("{plant:?}"));
-    match names.iter().position(|name| name == text) {
-        Some(index) => Ok(Plant::ALL[index]),
-        None => Err(format!("`{text}` is none of {}", names.join(", "))),
-    }
 }
 
 fn range(text: &str) -> Option<std::ops::Range<u64>> {

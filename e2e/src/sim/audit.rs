@@ -1,7 +1,6 @@
 //! The rules, and a judge who sees everything: what is committed, what is on the wire, what members install.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fmt;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -41,7 +40,8 @@ pub enum Rule {
 }
 
 /// A rule was broken.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("seed {seed}, {:.3} s: {rule:?}: {how}", at.as_secs_f64())]
 pub struct Violation {
     /// The seed of the world.
     pub seed: u64,
@@ -50,15 +50,6 @@ pub struct Violation {
     pub at: Duration,
     pub how: String,
 }
-
-impl fmt::Display for Violation {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (seed, rule, at) = (self.seed, self.rule, self.at.as_secs_f64());
-        write!(formatter, "seed {seed}, {at:.3} s: {rule:?}: {}", self.how)
-    }
-}
-
-impl std::error::Error for Violation {}
 
 /// What the judge reports: the world adds seed and time.
 pub(super) type Broken = (Rule, String);

@@ -2,7 +2,8 @@
 
 use super::audit::Rule;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[value(rename_all = "verbatim")]
 pub enum Plant {
     /// A member goes on from a copy of itself (a resumed virtual machine, a restored container): its counters run again.
     RestoredMember,
@@ -31,21 +32,6 @@ pub enum Plant {
 }
 
 impl Plant {
-    pub const ALL: [Self; 12] = [
-        Self::RestoredMember,
-        Self::SharedSenderId,
-        Self::WireBeforeCommit,
-        Self::TwoPrimaries,
-        Self::RolledBackDisk,
-        Self::OpenMember,
-        Self::WideDeny,
-        Self::StoppedClock,
-        Self::DeafMember,
-        Self::EvictedKeepsKeys,
-        Self::LosingMember,
-        Self::RepeatedMessageId,
-    ];
-
     /// The rules that may find it.
     pub fn found_by(self) -> &'static [Rule] {
         match self {

@@ -12,7 +12,7 @@ use gikev2::wire::{
 };
 use ipnet::IpNet;
 
-use crate::state::traffic_key::Associations;
+use crate::state::traffic_key::{Associations, permits};
 
 /// The transforms of a data SA: cipher, and sequence numbers without meaning, since several senders share the SA
 /// (RFC 9838 §2.6).
@@ -35,15 +35,6 @@ pub fn data_transforms(encryption: EspEncryption) -> [Transform; 2] {
         cipher,
         Transform::sequence_numbers(SequenceNumbersId::UNSPECIFIED_32),
     ]
-}
-
-/// The Permit rules of one family.
-pub(crate) fn permits(
-    policy: &SecurityAssociationPolicy,
-    family: u8,
-) -> impl Iterator<Item = &Rule> {
-    let rules = policy.rules.iter();
-    rules.filter(move |rule| rule.action == Action::Permit && family_of(&rule.source) == family)
 }
 
 /// Source and destination selector of a security association's data SA of one family: those of its permit rule when
@@ -153,14 +144,6 @@ fn covering(networks: &mut dyn Iterator<Item = &IpNet>, family: u8) -> AddressRa
             AddressRange::new(a.start().min(b.start()), a.end().max(b.end())).unwrap_or(any)
         })
         .unwrap_or(any)
-}
-
-/// 4 or 6.
-pub fn family_of(network: &IpNet) -> u8 {
-    match network {
-        IpNet::V4(_) => 4,
-        IpNet::V6(_) => 6,
-    }
 }
 
 /// The unspecified address of a family.

@@ -11,8 +11,8 @@ use kube::{Api, Client, Config, Resource};
 use runtime::patience::Patience;
 use serde::de::DeserializeOwned;
 
+use super::arguments::ClusterArguments;
 use super::error::ClusterError;
-use crate::cli::ClusterArguments;
 
 /// A kind whose objects are in namespaces.
 pub trait Kind:

@@ -83,7 +83,7 @@ async fn readers_get_a_certificate_once_every_key_server_tells_them_from_adminis
     let subject = |name: &str| {
         let path = format!("/api/v1/namespaces/wan/secrets/{name}");
         let secret: Secret = serde_json::from_value(server.get(&path)?).expect("a Secret");
-        let pem = text(&secret, TLS_CERTIFICATE).expect("a certificate");
+        let pem = secret_text(&secret, TLS_CERTIFICATE).expect("a certificate");
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).expect("PEM");
         let (_, certificate) = X509Certificate::from_der(&der).expect("a certificate");
         // The library writes the first part first.

@@ -102,7 +102,7 @@ fn is_restricted(secret: &Secret) -> bool {
 fn text(secret: &Secret, entry: &str) -> anyhow::Result<Zeroizing<String>> {
     let name = secret.name_any();
     let missing = || format!("Secret `{name}` has no `{entry}`; delete it, and a new one is made");
-    api::text(secret, entry).with_context(missing)
+    crate::authority::secret_text(secret, entry).with_context(missing)
 }
 
 #[cfg(test)]

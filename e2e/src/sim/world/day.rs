@@ -22,18 +22,14 @@ const CLOCKS: [u64; 4] = [1_000_000, 1_000_060, 999_950, 1_000_100];
 
 impl World {
     /// A world that sees one day.
-    pub(in crate::sim) fn day(seed: u64, plant: Option<Plant>) -> Self {
+    pub(in crate::sim) fn day(seed: u64, plant: Option<Plant>) -> Result<Report, Violation> {
         let mut world = Self::calm(seed, plant, SERVERS, CLOCKS.len());
         world.schedule = Schedule::day(world.start, SERVERS);
         world.pause = PAUSE;
         for (site, rate) in world.sites.iter_mut().zip(CLOCKS) {
             site.clock.rate = rate;
         }
-        world
-    }
-
-    pub(in crate::sim) fn run_day(self) -> Result<Report, Violation> {
-        self.play(Self::pass_day)
+        world.play(Self::pass_day)
     }
 
     fn pass_day(&mut self) -> Result<(), Broken> {

@@ -20,14 +20,9 @@ const SERVED: Duration = Duration::from_secs(15);
 const HEALED: Duration = Duration::from_secs(20);
 
 impl World {
-    pub(in crate::sim) fn for_event(seed: u64) -> Self {
-        let (servers, sites) = (3, 5);
-        Self::calm(seed, None, servers, sites)
-    }
-
-    pub(in crate::sim) fn meet(mut self, event: Event) -> Result<Duration, Violation> {
-        self.outcome_of(event)
-            .map_err(|broken| self.violation(broken))
+    pub(in crate::sim) fn meet(seed: u64, event: Event) -> Result<Duration, Violation> {
+        let mut world = Self::calm(seed, None, 3, 5);
+        world.outcome_of(event).map_err(|it| world.violation(it))
     }
 
     fn outcome_of(&mut self, event: Event) -> Result<Duration, Broken> {

@@ -23,17 +23,13 @@ const SERVED: Duration = Duration::from_secs(15);
 const HEALED: Duration = Duration::from_secs(30);
 
 impl World {
-    pub(in crate::sim) fn for_outage(seed: u64, outage: Outage) -> Self {
+    pub(in crate::sim) fn survive(seed: u64, outage: Outage) -> Result<Survived, Violation> {
         let servers = match outage {
             Outage::TwoOfFive => 5,
             Outage::OneOfTwo => 2,
         };
-        Self::calm(seed, None, servers, 5)
-    }
-
-    pub(in crate::sim) fn survive(mut self, outage: Outage) -> Result<Survived, Violation> {
-        self.outlive(outage)
-            .map_err(|broken| self.violation(broken))
+        let mut world = Self::calm(seed, None, servers, 5);
+        world.outlive(outage).map_err(|it| world.violation(it))
     }
 
     fn outlive(&mut self, outage: Outage) -> Result<Survived, Broken> {

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crds::policy::SecurityAssociationPolicy;
+use crds::policy::{Action, Rule, SecurityAssociationPolicy};
 use serde::{Deserialize, Serialize};
 
 use super::command::NewTrafficKey;
 use super::spi::DataSpi;
 use crate::log_time::LogTime;
-use crate::policy_terms::permits;
 use crate::secret::SecretBytes;
 
 /// One traffic encryption key (Data-Security SA).
@@ -113,6 +112,17 @@ impl Association {
             && own.encapsulation == policy.encapsulation
             && own.rules == policy.rules
     }
+}
+
+/// The Permit rules of one family.
+pub(crate) fn permits(
+    policy: &SecurityAssociationPolicy,
+    family: u8,
+) -> impl Iterator<Item = &Rule> {
+    let rules = policy.rules.iter();
+    rules.filter(move |rule| {
+        rule.action == Action::Permit && rule.source.addr().is_ipv4() == (family == 4)
+    })
 }
 
 /// The address families a security association encrypts.

@@ -81,11 +81,6 @@ impl Import {
             .collect()
     }
 
-    /// How many resources there are.
-    pub fn len(&self) -> usize {
-        self.objects.len()
-    }
-
     /// Whether no GET VPN was found.
     pub fn is_empty(&self) -> bool {
         self.objects.is_empty()

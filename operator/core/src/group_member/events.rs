@@ -6,15 +6,13 @@ use super::coverage::TRAFFIC_IN_CLEAR;
 use super::status::{INJECTION_ALLOWED, NO_SIDECAR, REGISTERED};
 use crate::conditions::{STALLED, turned};
 use crate::events::{Notice, Reason};
-use crate::injection;
 
 /// What is to be told. Why a pod with a sidecar has no keys is told of the pod.
 pub fn notices(before: &GroupMemberStatus, after: &GroupMemberStatus) -> Vec<Notice> {
     let new = |kind, status| turned(&before.conditions, &after.conditions, kind, status);
     let refused = new(STALLED, "True");
     // The webhook names each pod in the network of its node.
-    let not_allowed = new(INJECTION_ALLOWED, "False")
-        .filter(|is| is.reason != injection::Reason::HostNetwork.as_str());
+    let not_allowed = new(INJECTION_ALLOWED, "False").filter(|is| is.reason != "HostNetwork");
     let without = new(REGISTERED, "False").filter(|is| is.reason == NO_SIDECAR);
     let in_clear = new(TRAFFIC_IN_CLEAR, "True");
     // What differs only in its note is one Event, which counts: the actions tell them apart.

@@ -191,7 +191,7 @@ impl Primary<'_> {
         if self.memory.signing_key == seen {
             return Ok(None);
         }
-        let text = |entry| api::text(&secret, entry);
+        let text = |entry| crate::authority::secret_text(&secret, entry);
         let (Some(pem), Some(passphrase)) = (text(SIGNING_KEY), text(PASSPHRASE)) else {
             let message = format!(
                 "Secret `{}` needs the entries `{SIGNING_KEY}` (encrypted PKCS#8 in PEM) and `{PASSPHRASE}`",

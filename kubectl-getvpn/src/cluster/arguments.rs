@@ -1,0 +1,66 @@
+//! The flags of every command on a cluster.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::table::Output;
+
+/// Which cluster and namespace, in kubectl's words.
+#[derive(clap::Args, Clone, Debug, Default)]
+pub struct ClusterArguments {
+    /// Kubeconfig; by default the files in KUBECONFIG, else ~/.kube/config
+    #[arg(long, global = true, value_name = "FILE", value_hint = clap::ValueHint::AnyPath)]
+    pub kubeconfig: Option<PathBuf>,
+    /// Kubeconfig context; the current one by default
+    #[arg(long, global = true, value_name = "NAME")]
+    pub context: Option<String>,
+    /// Namespace; the context's by default
+    #[arg(short, long, global = true, value_name = "NAME")]
+    pub namespace: Option<String>,
+    /// All namespaces, for lists
+    #[arg(short = 'A', long, global = true)]
+    pub all_namespaces: bool,
+    /// User to impersonate, also a service account as `system:serviceaccount:NAMESPACE:NAME`
+    #[arg(long = "as", global = true, value_name = "USER")]
+    pub user: Option<String>,
+    /// Group of the user of `--as`; may be repeated
+    #[arg(long = "as-group", global = true, value_name = "GROUP")]
+    pub user_groups: Vec<String>,
+    /// Time limit for answers of the API server, such as 10s or 2m; 0 for no limit. The default is 30s
+    #[arg(long, global = true, value_name = "TIME", value_parser = duration)]
+    pub request_timeout: Option<Duration>,
+    /// Output format
+    #[arg(short, long, global = true, value_enum, default_value_t = Output::Table)]
+    pub output: Output,
+}
+
+/// A time as kubectl takes it: seconds, or numbers with units such as `1m30s`. None at all stands for no limit.
+fn duration(text: &str) -> Result<Duration, String> {
+    const NO_LIMIT: Duration = Duration::from_secs(365 * 86_400);
+    let wrong =
+        || "must be a number of seconds, or a time such as 500ms, 10s, 1m30s or 2h".to_owned();
+    let mut seconds = 0.0;
+    let mut rest = text;
+    while !rest.is_empty() {
+        let end = rest.find(|it: char| !it.is_ascii_digit() && it != '.');
+        let (number, after) = rest.split_at(end.unwrap_or(rest.len()));
+        let end = after.find(|it: char| it.is_ascii_digit());
+        let (unit, after) = after.split_at(end.unwrap_or(after.len()));
+        let one = match unit {
+            "h" => 3600.0,
+            "m" => 60.0,
+            "s" => 1.0,
+            "ms" => 0.001,
+            "" if number == text => 1.0,
+            _ => return Err(wrong()),
+        };
+        seconds += number.parse::<f64>().map_err(|_| wrong())? * one;
+        rest = after;
+    }
+    match Duration::try_from_secs_f64(seconds) {
+        Ok(_) if text.is_empty() => Err(wrong()),
+        Ok(time) if time.is_zero() => Ok(NO_LIMIT),
+        Ok(time) => Ok(time.min(NO_LIMIT)),
+        Err(_) => Err(wrong()),
+    }
+}
