@@ -139,6 +139,9 @@ pub struct AdminConfig {
         skip_serializing_if = "are_default_readers"
     )]
     pub readers: Vec<String>,
+    /// Subjects of clients that may make changes. If there are any, all other clients may only read.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub administrators: Vec<String>,
     /// How it proves itself and which clients it accepts.
     pub tls: AdminTls,
 }

@@ -345,6 +345,7 @@ fn write_all(
                 listen: server.admin,
                 address: None,
                 readers: vec![READERS.to_owned()],
+                administrators: Vec::new(),
                 tls: AdminTls {
                     certificate_file: tls_file("pem"),
                     key_file: tls_file("key"),

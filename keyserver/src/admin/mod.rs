@@ -1,7 +1,7 @@
 //! The admin endpoint: JSON over HTTP/1.1 with mutual TLS.
 //!
 //! It translates between HTTP and the runner. Who may use it is decided by the authority in `admin.tls.clientTrustFile`, and who
-//! may only read by `admin.readers`.
+//! may only read by `admin.readers` and `admin.administrators`.
 
 mod peers;
 mod routes;

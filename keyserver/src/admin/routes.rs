@@ -15,19 +15,18 @@ use crds::admin::request::{
     AdmitRequest, DepartedRequest, EvictRequest, RekeyAccepted, RekeyRequest,
 };
 use crds::admin::status::{EvictedIdentity, GroupStatus, MemberRow, ServerStatus};
-use crds::identity::IdentityPattern;
 use crds::policy::{GroupPolicy, ValidatedPolicy};
 use keyserver_core::server::{AdminAnswer, AdminRequest, KeyServer};
 
 use super::trail::{about, follow};
 use super::{peers, signing_keys};
+use crate::config::Access;
 use crate::runner::RunnerHandle;
 
 const LARGEST_BODY: usize = 4 << 20;
 
-/// All routes of the admin API. Clients whose subjects are among `readers` may change nothing and get no key.
-pub fn router(runner: RunnerHandle, readers: Vec<IdentityPattern>) -> Router {
-    let readers: Arc<[IdentityPattern]> = readers.into();
+/// All routes of the admin API. Only the administrators of `access` may make changes and export keys.
+pub fn router(runner: RunnerHandle, access: Access) -> Router {
     let name = "{name}";
     let group_methods = put(put_group).get(group).delete(delete_group);
     Router::new()
@@ -51,7 +50,7 @@ pub fn router(runner: RunnerHandle, readers: Vec<IdentityPattern>) -> Router {
         )
         .fallback(|| async { refuse(ErrorCode::BadRequest, "there is no such path") })
         .layer(DefaultBodyLimit::max(LARGEST_BODY))
-        .layer(middleware::from_fn_with_state(readers, follow))
+        .layer(middleware::from_fn_with_state(Arc::new(access), follow))
         .with_state(runner)
 }
 

@@ -8,12 +8,12 @@ use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use crds::admin::error::{ErrorBody, ErrorCode};
-use crds::identity::{IdentityKind, IdentityPattern};
 use gikev2::crypto::certificate;
 use runtime::https::Caller;
 use runtime::tell;
 
 use super::routes::refuse;
+use crate::config::Access;
 use crate::messages;
 
 /// Most characters of what a client wrote in one line of the log.
@@ -30,9 +30,9 @@ pub(super) fn about(object: impl Into<String>, answer: impl IntoResponse) -> Res
     response
 }
 
-/// Passes requests on. Whoever is among `readers` gets no further than to read.
+/// Passes requests on, except those of readers that would change something.
 pub(super) async fn follow(
-    State(readers): State<Arc<[IdentityPattern]>>,
+    State(access): State<Arc<Access>>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -47,7 +47,7 @@ pub(super) async fn follow(
     let asked = format!("{} {}", request.method(), request.uri().path());
     // In a task of its own: who hangs up before the answer is in the log all the same.
     let answered = tokio::spawn(async move {
-        let response = match refusal(&readers, subject.as_deref()) {
+        let response = match refusal(&access, subject.as_deref()) {
             Some(refusal) => refuse(ErrorCode::Forbidden, refusal).into_response(),
             None => next.run(request).await,
         };
@@ -60,14 +60,11 @@ pub(super) async fn follow(
 }
 
 /// Why a client may change nothing, if it may not. One without a readable certificate is nobody.
-fn refusal(readers: &[IdentityPattern], subject: Option<&str>) -> Option<String> {
+fn refusal(access: &Access, subject: Option<&str>) -> Option<String> {
     let Some(subject) = subject else {
         return Some("the subject of the client's certificate cannot be read".to_owned());
     };
-    let reads = readers
-        .iter()
-        .any(|reader| reader.matches(IdentityKind::DistinguishedName, subject));
-    reads.then(|| {
+    (!access.is_administrator(subject)).then(|| {
         format!(
             "the certificate of `{subject}` is for reading alone; changes and keys need that of an administrator, in Kubernetes the Secret GROUP-admin"
         )

@@ -79,9 +79,14 @@ pub(super) fn resolve(
         let what = "sets neither preSharedKeysFile nor certificate; nobody could register";
         return refuse("authentication", what);
     }
-    if let Some(pattern) = file.admin.readers.iter().find(|it| !it.contains('=')) {
-        let what = format!("`{pattern}` is no subject; write one such as `{READERS}`");
-        return refuse("admin.readers", what);
+    for (field, patterns) in [
+        ("admin.readers", &file.admin.readers),
+        ("admin.administrators", &file.admin.administrators),
+    ] {
+        if let Some(pattern) = patterns.iter().find(|it| !it.contains('=')) {
+            let what = format!("`{pattern}` is no subject; write one such as `{READERS}`");
+            return refuse(field, what);
+        }
     }
     let initial_members = initial_members(&file.cooperative)?;
     let own = initial_members.iter().find(|member| member.name == name);

@@ -1,5 +1,6 @@
 //! The configuration file of a key server: YAML, checked once, every mistake named with its field.
 
+mod access;
 mod file;
 mod pre_shared_keys;
 #[cfg(test)]
@@ -10,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub use crds::identity::CertificateFiles;
-use crds::identity::{IdentityKind, IdentityPattern};
+use crds::identity::IdentityPattern;
 pub use crds::key_server_config::{Authentication, ExpiredMembers, MetricsConfig};
 use crds::key_server_config::{KeyServerConfig, default_certificate_renew_before};
 use runtime::tls::TlsFiles;
@@ -21,6 +22,7 @@ pub use pre_shared_keys::{PreSharedKey, pre_shared_keys};
 
 use crate::raft::{InitialMember, Roster, Timing};
 use crate::raft_types::KeyServerNode;
+pub use access::Access;
 use file::resolve;
 
 /// A checked configuration. Paths are as seen from the working directory.
@@ -97,8 +99,7 @@ pub struct Admin {
     pub listen: SocketAddr,
     /// Address told to others.
     pub address: String,
-    /// Subjects of clients that may read and change nothing, as RFC 4514 writes them.
-    pub readers: Vec<IdentityPattern>,
+    pub access: Access,
     /// How it proves itself and which clients it accepts.
     pub tls: TlsFiles,
 }
@@ -186,7 +187,10 @@ impl Config {
             admin: Admin {
                 listen: file.admin.listen,
                 address: admin_address,
-                readers: file.admin.readers.into_iter().map(of_subject).collect(),
+                access: Access {
+                    readers: file.admin.readers,
+                    administrators: file.admin.administrators,
+                },
                 tls: TlsFiles {
                     certificate: at(file.admin.tls.certificate_file),
                     key: at(file.admin.tls.key_file),
@@ -247,13 +251,6 @@ impl Config {
             },
             initial_members: self.cooperative.initial_members.clone(),
         }
-    }
-}
-
-fn of_subject(value: String) -> IdentityPattern {
-    IdentityPattern {
-        kind: IdentityKind::DistinguishedName,
-        value,
     }
 }
 

@@ -164,7 +164,7 @@ pub async fn run(path: &Path) -> Result<(), ProcessError> {
         admin::ENDPOINT,
         admin_listener,
         admin_tls,
-        admin::router(questions, config.admin.readers.clone()),
+        admin::router(questions, config.admin.access.clone()),
         shutdown.clone(),
     ));
     let Links { role, waiting, .. } = &consensus.links;

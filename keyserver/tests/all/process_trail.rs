@@ -5,6 +5,7 @@ use crate::support::process::{Processes, serve_voice};
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
 use crds::admin::request::{EvictRequest, RekeyRequest, SigningKeyExportRequest};
+use rcgen::DnType;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 const MEMBER: &str = "FQDN:m-1.member.getvpn";
@@ -139,4 +140,22 @@ async fn a_certificate_for_reading_changes_nothing_and_gets_no_key() {
     let log = servers.logged(0, "/v1/peers/ks-0").await;
     let told = log.matches("result=\"Forbidden\"").count();
     assert_eq!(told, 7, "{log}");
+}
+
+#[tokio::test]
+async fn a_reader_whose_subject_is_in_the_order_of_openssl_is_no_administrator() {
+    let mut servers = Processes::prepare(1);
+    serve_voice(&mut servers).await;
+    let subject = [
+        (DnType::CommonName, "audit"),
+        (DnType::OrganizationalUnitName, "readers"),
+        (DnType::OrganizationName, "getvpn"),
+    ];
+    let reader = servers.client_with_subject(&[0], subject);
+    let refusal = reader.delete_group("voice").await;
+    assert!(
+        matches!(refusal, Err(ClientError::Refused { status: 403, .. })),
+        "{refusal:?}"
+    );
+    reader.group("voice").await.expect("the group remains");
 }

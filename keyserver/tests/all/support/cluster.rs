@@ -74,15 +74,11 @@ impl Authority {
         self.sign(name, &params)
     }
 
-    /// Credentials of a client with the subject `CN=name,OU=unit,O=getvpn`.
-    pub(crate) fn issue_with_subject(&self, name: &str, unit: &str) -> TlsFiles {
+    /// Issues a client certificate whose subject has these attributes, in the order of `openssl req -subj`.
+    pub(crate) fn issue_with_subject(&self, name: &str, subject: [(DnType, &str); 3]) -> TlsFiles {
         let mut params = CertificateParams::new(Vec::new()).expect("parameters");
         params.distinguished_name = DistinguishedName::new();
-        for (kind, value) in [
-            (DnType::OrganizationName, "getvpn"),
-            (DnType::OrganizationalUnitName, unit),
-            (DnType::CommonName, name),
-        ] {
+        for (kind, value) in subject {
             params.distinguished_name.push(kind, value);
         }
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

@@ -15,6 +15,7 @@ use crds::admin::status::{GroupStatus, ServerRole, ServerStatus};
 use crds::policy::GroupPolicy;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use rcgen::DnType;
 use runtime::tls::TlsFiles;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
@@ -224,7 +225,22 @@ impl Processes {
 
     /// The same for somebody with the subject `CN=name,OU=unit,O=getvpn`.
     pub(crate) fn client_of(&self, indexes: &[usize], name: &str, unit: &str) -> Client {
-        self.client_with(indexes, &self.authority.issue_with_subject(name, unit))
+        let subject = [
+            (DnType::OrganizationName, "getvpn"),
+            (DnType::OrganizationalUnitName, unit),
+            (DnType::CommonName, name),
+        ];
+        self.client_with_subject(indexes, subject)
+    }
+
+    /// Returns a client whose subject has these attributes, in the order of `openssl req -subj`.
+    pub(crate) fn client_with_subject(
+        &self,
+        indexes: &[usize],
+        subject: [(DnType, &str); 3],
+    ) -> Client {
+        let name = subject.each_ref().map(|(_, value)| *value).join("-");
+        self.client_with(indexes, &self.authority.issue_with_subject(&name, subject))
     }
 
     fn client_with(&self, indexes: &[usize], files: &TlsFiles) -> Client {

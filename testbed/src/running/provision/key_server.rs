@@ -73,6 +73,7 @@ impl Provisioner<'_> {
                 listen: SocketAddr::new(ipv4, ADMIN_PORT),
                 address: None,
                 readers: vec![distinguished_name(READER)],
+                administrators: Vec::new(),
                 tls: AdminTls {
                     certificate_file: "tls.pem".into(),
                     key_file: "tls.key".into(),

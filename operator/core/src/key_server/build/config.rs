@@ -100,6 +100,7 @@ fn document(inputs: &Inputs) -> KeyServerConfig {
             listen: everywhere(ADMIN_PORT),
             address: None,
             readers: vec![READERS.to_owned()],
+            administrators: Vec::new(),
             tls: AdminTls {
                 certificate_file,
                 key_file,

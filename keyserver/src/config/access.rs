@@ -1,0 +1,108 @@
+//! Decides from the subject of its certificate whether a client of the admin API may change anything.
+
+use crds::identity::{IdentityKind, IdentityPattern};
+
+/// A subject with this attribute belongs to a reader, unless it is listed as an administrator.
+const READERS_UNIT: &str = "ou=readers";
+
+/// Patterns of subjects, as RFC 4514 writes them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Access {
+    /// Clients that may only read. Case, spaces and the order of the attributes do not matter.
+    pub readers: Vec<String>,
+    /// If there are any, all other clients may only read. These must match exactly.
+    pub administrators: Vec<String>,
+}
+
+impl Access {
+    /// Returns whether the client with this subject may make changes and export keys.
+    pub fn is_administrator(&self, subject: &str) -> bool {
+        if self.readers.iter().any(|reader| resembles(reader, subject)) {
+            return false;
+        }
+        match self.administrators.as_slice() {
+            [] => !attributes(subject).iter().any(|it| it == READERS_UNIT),
+            listed => listed.iter().any(|pattern| matches(pattern, subject)),
+        }
+    }
+}
+
+fn matches(pattern: &str, subject: &str) -> bool {
+    let kind = IdentityKind::DistinguishedName;
+    let value = pattern.to_owned();
+    IdentityPattern { kind, value }.matches(kind, subject)
+}
+
+/// Returns whether `subject` matches `pattern` in any order and case. OpenSSL shows the attributes in the opposite order of
+/// RFC 4514.
+fn resembles(pattern: &str, subject: &str) -> bool {
+    let (wanted, mut given) = (attributes(pattern), attributes(subject));
+    let is_given = |wanted: &String| given.iter().any(|given| matches(wanted, given));
+    if wanted.len() == given.len() && wanted.iter().all(is_given) {
+        return true;
+    }
+    // A `*` may also stand for several attributes.
+    let forwards = given.join(",");
+    given.reverse();
+    let loose = wanted.join(",");
+    matches(pattern, subject) || matches(&loose, &forwards) || matches(&loose, &given.join(","))
+}
+
+/// Splits a subject into `type=value`, in lower case. Values never contain an unescaped `,` or `+`.
+fn attributes(subject: &str) -> Vec<String> {
+    let separator: &[char] = if subject.starts_with('/') {
+        &['/']
+    } else {
+        &[',', '+']
+    };
+    let parts = subject.split(separator).filter(|part| !part.is_empty());
+    let normalize = |part: &str| {
+        let sides: Vec<&str> = part.splitn(2, '=').map(str::trim).collect();
+        sides.join("=").to_lowercase()
+    };
+    parts.map(normalize).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn access(readers: &[&str], administrators: &[&str]) -> Access {
+        let owned = |all: &[&str]| all.iter().map(|&it| it.to_owned()).collect();
+        Access {
+            readers: owned(readers),
+            administrators: owned(administrators),
+        }
+    }
+
+    #[test]
+    fn a_reader_is_recognised_however_the_pattern_is_written() {
+        for pattern in [
+            "CN=*,OU=audit,O=Example",
+            "O=Example,OU=audit,CN=*",
+            "OU = Audit, CN = *, O = example",
+            "/CN=*/OU=audit/O=Example",
+            "*,OU=audit,O=Example",
+        ] {
+            let access = access(&[pattern], &[]);
+            for reader in ["CN=a,OU=audit,O=Example", "O=Example,OU=audit,CN=a"] {
+                assert!(!access.is_administrator(reader), "{pattern}: {reader}");
+            }
+            assert!(
+                access.is_administrator("CN=a,OU=ops,O=Example"),
+                "{pattern}"
+            );
+        }
+        assert!(access(&["CN=a,O=Example"], &[]).is_administrator("CN=a,OU=ops,O=Example"));
+        assert!(!access(&[], &[]).is_administrator("C=DE,OU=Readers,CN=a"));
+    }
+
+    #[test]
+    fn with_a_list_of_administrators_everybody_else_is_a_reader() {
+        let access = access(&["CN=intern,OU=ops"], &["CN=*,OU=ops"]);
+        assert!(access.is_administrator("CN=a,OU=ops"));
+        for reader in ["OU=ops,CN=a", "CN=a,OU=opz", "CN=intern,OU=ops"] {
+            assert!(!access.is_administrator(reader), "{reader}");
+        }
+    }
+}
