@@ -24,6 +24,15 @@ pub const NODE_LABEL: &str = "getvpn.dev/node-agent";
 /// Value of [`NODE_LABEL`].
 pub const READY: &str = "ready";
 
+/// Name of the init container that waits until the pod's member is ready, in case the runtime did not call the network plugin.
+pub const WAIT_CONTAINER: &str = "getvpn-wait";
+
+/// Environment variable of [`WAIT_CONTAINER`] that holds [`ANNOTATION`]. It is empty once the pod has left.
+pub const WAIT_VARIABLE: &str = "GETVPN_NODE_MEMBER";
+
+/// Readiness gate of such a pod. The operator sets its condition to whether the agent of the pod's node runs.
+pub const READINESS_GATE: &str = "getvpn.dev/node-agent-running";
+
 /// Value of the label `getvpn.dev/role` of the agents' pods.
 pub const ROLE: &str = "node-agent";
 

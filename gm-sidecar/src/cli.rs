@@ -49,6 +49,8 @@ pub enum Command {
     Probe(ProbeArguments),
     /// Run as the agent of a Kubernetes node: the members of pods with `placement: Node`
     NodeAgent(NodeAgentArguments),
+    /// Wait until the node agent's member for this pod is ready; runs as an init container
+    Wait,
     /// In an agent's container: run another command as the sidecar of a pod of its node would
     Inside(InsideArguments),
     /// Test whether a host answers, through the data path like any other program

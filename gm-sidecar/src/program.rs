@@ -22,7 +22,7 @@ use crate::config::{Config, FailureMode};
 use crate::control::{client, table};
 use crate::metrics::LatestReport;
 use crate::network::{NetworkError, other_tunnels};
-use crate::node::{agent, inside, plugin};
+use crate::node::{agent, inside, plugin, wait};
 use crate::pod::{self, PodError, Surroundings, probe};
 use crate::renewal::Renewal;
 use crate::runner::{self, Feed, Handover, RunError, RunOptions};
@@ -69,6 +69,7 @@ pub fn main() -> ExitCode {
             agent::check().map_err(Failure::running)
         }
         Some(Command::NodeAgent(arguments)) => agent::run(&arguments).map_err(Failure::running),
+        Some(Command::Wait) => wait::run().map_err(Failure::running),
         Some(Command::Inside(arguments)) => {
             inside::run(&arguments.uid, &arguments.command).map_err(Failure::running)
         }

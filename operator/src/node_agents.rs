@@ -1,6 +1,7 @@
 //! Says by a label which nodes have an agent: pods with `placement: Node` run on no others. Nodes have it only while
 //! it is of use: once getvpn is uninstalled, nothing could remove it.
 
+mod readiness_gate;
 pub(crate) mod running_pods;
 
 use std::collections::BTreeSet;
@@ -25,22 +26,25 @@ const PERIOD: Duration = Duration::from_secs(60);
 /// How soon after a failure.
 const SOON: Duration = Duration::from_secs(5);
 
-/// Keeps the labels of nodes, and of pods that leave, right for ever.
+/// Keeps the labels of nodes, the readiness gates of pods and the labels of pods that leave up to date. Never returns.
 pub(crate) async fn keep_labels(context: Context) {
     let mut touched = context.stores.pods.touched();
     let mut members = context.stores.members.touched();
     loop {
         let wanted = is_wanted(&context);
-        let released = running_pods::release(&context).await;
+        let gated = readiness_gate::update(&context).await;
+        let released = running_pods::release(&context).await.and(gated);
         let pause = match mark(&context, wanted).await.and(released) {
             Ok(()) => PERIOD,
             Err(error) => {
-                tracing::warn!(%error, "cannot label nodes with an agent, or pods that leave; retrying");
+                tracing::warn!(%error, "cannot update nodes with an agent, or their pods; retrying");
                 SOON
             }
         };
         let of_pods = news(&mut touched, |touch| match touch {
-            Touch::Seen(pod) => is_agent(pod) || leaving(pod).is_some(),
+            Touch::Seen(pod) => {
+                is_agent(pod) || leaving(pod).is_some() || readiness_gate::is_unset(pod)
+            }
             // It may have been the last one that held its node's label.
             Touch::Gone(pod) => is_agent(pod) || (!wanted && has_member_on_node(pod)),
         });
@@ -81,6 +85,23 @@ fn nodes_of(pods: impl Iterator<Item = Arc<Pod>>) -> BTreeSet<String> {
 fn ready_nodes(context: &Context) -> BTreeSet<String> {
     let stays = |pod: &Pod| pod.metadata.deletion_timestamp.is_none();
     nodes_of(agents(context).filter(|pod| is_ready(pod) && stays(pod)))
+}
+
+/// Returns the nodes on which an agent runs. One that is not ready, or is being replaced, still runs its members.
+pub(crate) fn running_nodes(context: &Context) -> BTreeSet<String> {
+    let runs = |pod: &Arc<Pod>| {
+        let mut containers = pod
+            .status
+            .iter()
+            .flat_map(|it| &it.container_statuses)
+            .flatten();
+        containers.any(|it| {
+            it.state
+                .as_ref()
+                .is_some_and(|state| state.running.is_some())
+        })
+    };
+    nodes_of(agents(context).filter(runs))
 }
 
 async fn mark(context: &Context, wanted: bool) -> Result<(), Error> {

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use testbed::provision::certificates::{Authority, Subject};
 
 use crate::NODES;
+use crate::node_members::add_on_nodes;
 
 const LIMIT: Duration = Duration::from_secs(400);
 
@@ -311,6 +312,26 @@ fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
         let (code, said) = enrol(&cluster, &token, &body);
         assert_eq!(code, expected, "{reason}: {said}");
         assert!(said.contains(reason), "{said}");
+    }
+    // Neither a label nor a member on its node entitles a pod without a sidecar to the keys.
+    let label = [
+        "label",
+        "--overwrite",
+        "pod",
+        "other",
+        "app.kubernetes.io/part-of=wan",
+    ];
+    space.kubectl(&label).expect("labelled");
+    add_on_nodes(&space, "");
+    let on_node = member_pod("on-node", "on-nodes", NODES[1], &["sleep", "86400"], "");
+    space.apply(&on_node).expect("applied");
+    space.pod_ready("on-node", LIMIT).expect("ready");
+    for (pod, reason) in [("on-node", "NotItsNode"), ("other", "NotSelected")] {
+        let (code, said) = enrol(&cluster, &token(pod, ours), &request(pod));
+        assert!(
+            code == 403 && said.contains(reason),
+            "{pod}: {code}: {said}"
+        );
     }
     let late = token("chosen", ours);
     space

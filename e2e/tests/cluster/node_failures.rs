@@ -4,6 +4,7 @@ use std::fs;
 use std::io::Write as _;
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::time::Duration;
 
 use e2e::cluster::{
@@ -147,6 +148,43 @@ impl<'a> Site<'a> {
         stays.ok_or_else(|| anyhow::anyhow!("no agent"))
     }
 
+    /// Checks that running pods are reported while the second node has no agent, and that the new pod `unchained` waits although
+    /// the runtime does not call the network plugin.
+    fn without_agent(&self, networks: &Path) {
+        let wait = |condition: &str, object: &str| {
+            let waited = self
+                .space
+                .kubectl(&["wait", condition, object, "--timeout=400s"]);
+            waited.expect(condition);
+        };
+        wait("--for=condition=Ready=False", "pod/db-0");
+        wait("--for=condition=Ready=False", "groupmember/wan");
+        let (code, findings, _) = Plugin::new(&self.space).run(&["diagnose"], None);
+        let named = format!("`db-0` on node `{}`", NODES[1]);
+        assert!(code == 3 && findings.contains(&named), "{findings}");
+
+        fs::remove_file(networks.join("00-getvpn.conflist")).expect("removed");
+        let stream = format!("probe udp-stream {}:{PORT} 20 86400", self.peers[0]);
+        let unchained = restricted(NODES[1], &["sh", "-c", &stream]);
+        self.space
+            .apply(&pod("unchained", &unchained))
+            .expect("admitted");
+        let waits = Cluster::wait_for("the pod to get an address", LIMIT, || {
+            let pod = self.space.json(&["pod", "unchained"])?;
+            Ok(ip(&pod)
+                .is_ok()
+                .then(|| pod["status"]["phase"] == "Pending"))
+        });
+        assert!(waits.expect("an address"), "its containers have started");
+        Cluster::wait_for("the pod to say why it waits", LIMIT, || {
+            let log = self
+                .space
+                .kubectl(&["logs", "unchained", "-c", "getvpn-wait"])?;
+            Ok(log.contains("no member runs").then_some(()))
+        })
+        .expect("it waits");
+    }
+
     fn kill_agent(&self) {
         let agent = self
             .agent()
@@ -209,13 +247,25 @@ fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_thei
         start_what_is_missing();
     });
 
-    // The node starts without its agent, and its network plugin has written its configuration again.
     let elsewhere = json!({ "kubernetes.io/hostname": NODES[0] });
     let only = |nodes: Value| {
         let patch = json!({ "spec": { "template": { "spec": { "nodeSelector": nodes } } } });
         site.agents(&["patch", AGENTS, "-p", &patch.to_string()]);
     };
     let networks = cluster.place.machine(NODES[1]).join("lib/cni/net.d");
+
+    // The agent is gone, and the runtime does not call its plugin.
+    only(elsewhere.clone());
+    site.without_agent(&networks);
+    only(Value::Null);
+    watch.protect([space.pod_ready("unchained", LIMIT).expect("ready")]);
+    space.pod_ready("db-0", LIMIT).expect("ready again");
+    space
+        .kubectl(&["delete", "pod", "unchained"])
+        .expect("deleted");
+    site.settled(AGENTS);
+
+    // The node starts without its agent, and its network plugin has written its configuration again.
     e2e_cluster::up::reboot(&cluster.place, NODES[1], || {
         only(elsewhere);
         let gone = || Ok(site.agent().is_err().then_some(()));

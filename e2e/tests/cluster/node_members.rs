@@ -248,16 +248,29 @@ fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothin
 
     // The operator may make members of pods, and change nothing else of them.
     let operator = format!("--as=system:serviceaccount:{SYSTEM}:getvpn-operator");
+    // kubectl reads what it patches.
+    let account = format!("--serviceaccount={SYSTEM}:getvpn-operator");
+    let role = [
+        "create",
+        "role",
+        "status",
+        "--verb=get",
+        "--resource=pods/status",
+    ];
+    space.kubectl(&role).expect("a role");
+    let binding = ["create", "rolebinding", "status", "--role=status", &account];
+    space.kubectl(&binding).expect("a binding");
     for change in [
         "label pod left app=other",
         "label pod left getvpn.dev/role=key-server",
         "label pod left getvpn.dev/inject=disabled",
         "annotate pod left note=1",
+        r#"patch pod left --subresource=status -p {"status":{"message":"1"}}"#,
+        r#"patch pod left --subresource=status -p {"status":{"conditions":[{"type":"Ready","status":"False"}]}}"#,
     ] {
-        let words: Vec<&str> = change
-            .split(' ')
-            .chain(["--overwrite", &operator])
-            .collect();
+        let overwrite = (!change.starts_with("patch")).then_some("--overwrite");
+        let words = change.split(' ').chain(overwrite).chain([&*operator]);
+        let words: Vec<&str> = words.collect();
         let refused = space.kubectl(&words).expect_err(change).to_string();
         assert!(refused.contains("may only change"), "{refused}");
     }

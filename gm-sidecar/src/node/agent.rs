@@ -31,11 +31,18 @@ const CALM: Duration = Duration::from_millis(200);
 /// How long the next agent may be away before this one takes its place again.
 const ABANDONED: Duration = Duration::from_secs(3);
 
+/// The agent is not ready while its configuration was removed twice within this time.
+const REMOVAL_WINDOW: Duration = Duration::from_secs(60);
+const REMOVED: &str =
+    "another program removes getvpn's CNI configuration; with Cilium, set `cni.exclusive=false`";
+
 /// What all threads share.
 struct Agent {
     members: Members,
     /// Whether the plugin is in its place. Not before the members of the agent before are taken over.
     chain: Mutex<Answer>,
+    /// When another program last removed our configuration, and the time before that.
+    removals: Mutex<[Option<Instant>; 2]>,
     /// Whether the next agent has come.
     is_replaced: AtomicBool,
 }
@@ -101,12 +108,14 @@ impl Agent {
         let agent = Arc::new(Self {
             members: Members::default(),
             chain: Mutex::new(Err("the agent takes over the node's members".to_owned())),
+            removals: Mutex::default(),
             is_replaced: AtomicBool::new(false),
         });
         let probes = UnixListener::bind_addr(&readiness()?)?;
+        let probed = chain.clone();
         agent.beside(move |agent| {
             for stream in probes.incoming().flatten() {
-                let _ = serde_json::to_writer(stream, &lock(&agent.chain).clone());
+                let _ = serde_json::to_writer(stream, &agent.ready(&probed));
             }
         });
         // While nodes get a new agent, the one before runs until this one is ready.
@@ -129,6 +138,29 @@ impl Agent {
         Ok(agent)
     }
 
+    /// Returns whether the runtime would call the plugin for a pod that starts now.
+    fn ready(&self, chain: &Chain) -> Answer {
+        lock(&self.chain).clone()?;
+        if self.is_removed_repeatedly() || !chain.is_configured() {
+            return Err(REMOVED.to_owned());
+        }
+        Ok(())
+    }
+
+    fn is_removed_repeatedly(&self) -> bool {
+        lock(&self.removals)[1].is_some_and(|at| at.elapsed() < REMOVAL_WINDOW)
+    }
+
+    fn record_removal(&self) {
+        let reported = self.is_removed_repeatedly();
+        let mut removals = lock(&self.removals);
+        *removals = [Some(Instant::now()), removals[0]];
+        drop(removals);
+        if !reported && self.is_removed_repeatedly() {
+            tracing::warn!(fault = REMOVED, "cannot install the network plugin");
+        }
+    }
+
     /// Does something on a thread of its own.
     fn beside(self: &Arc<Self>, work: impl FnOnce(&Arc<Self>) + Send + 'static) {
         let agent = Arc::clone(self);
@@ -147,6 +179,9 @@ impl Agent {
             let mut known = lock(&self.chain);
             if self.members.is_closed() {
                 return;
+            }
+            if known.is_ok() && !chain.is_configured() {
+                self.record_removal();
             }
             let installed = chain.install();
             match &installed {

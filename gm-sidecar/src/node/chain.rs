@@ -29,13 +29,6 @@ pub(super) struct Chain {
 impl Chain {
     /// Puts program and configuration in their place, unless they are there. After a failure an earlier configuration stays.
     pub(super) fn install(&self) -> Result<(), String> {
-        // First: a list that names a program that is not there lets no pod start.
-        let program =
-            fs::read("/proc/self/exe").map_err(|error| format!("own program: {error}"))?;
-        let place = self.programs.join(NAME);
-        if fs::read(&place).ok().as_ref() != Some(&program) {
-            replace(&place, &program, 0o755)?;
-        }
         let original = self.original()?;
         let text = fs::read(&original).map_err(|error| fault(&original, &error))?;
         let entry = json!({
@@ -47,7 +40,7 @@ impl Chain {
         let present = fs::read(&own).ok().and_then(|it| plugins(&it).ok());
         // With whatever others have added to it since, as those of service meshes do.
         if present.is_some_and(|(_, plugins)| plugins.contains(&entry)) {
-            return Ok(());
+            return self.install_program();
         }
         let (mut list, mut plugins) = plugins(&text).map_err(|error| fault(&original, &error))?;
         let is_multus = |it: &Value| {
@@ -59,9 +52,38 @@ impl Chain {
             let cause = "Multus would take our copy for the network it calls; use sidecars";
             return Err(fault(&original, &cause));
         }
+        // The runtime finds the original's programs. Where they are missing, it would not find ours, and no pod would start.
+        // A symbolic link may lead out of the directory that this container sees.
+        let is_missing = |name: &&str| fs::symlink_metadata(self.programs.join(name)).is_err();
+        if let Some(name) = plugins
+            .iter()
+            .filter_map(|it| it["type"].as_str())
+            .find(is_missing)
+        {
+            let cause = format!(
+                "its plugin `{name}` is not in the directory `nodeAgent.networkPlugins`; set that to the runtime's CNI directory"
+            );
+            return Err(fault(&original, &cause));
+        }
+        self.install_program()?;
         plugins.push(entry);
         list["plugins"] = plugins.into();
         replace(&own, format!("{list:#}\n").as_bytes(), 0o600)
+    }
+
+    fn install_program(&self) -> Result<(), String> {
+        let program =
+            fs::read("/proc/self/exe").map_err(|error| format!("own program: {error}"))?;
+        let place = self.programs.join(NAME);
+        if fs::read(&place).ok().as_ref() == Some(&program) {
+            return Ok(());
+        }
+        replace(&place, &program, 0o755)
+    }
+
+    /// Returns whether our configuration is there now.
+    pub(super) fn is_configured(&self) -> bool {
+        self.configurations.join(OWN).exists()
     }
 
     /// Takes both away.
@@ -142,6 +164,9 @@ mod tests {
             for directory in [&chain.configurations, &chain.programs] {
                 fs::create_dir(directory).expect("made");
             }
+            for name in ["bridge", "portmap", "ptp"] {
+                fs::write(chain.programs.join(name), "").expect("written");
+            }
             Self {
                 _place: place,
                 chain,
@@ -198,7 +223,7 @@ mod tests {
         node.chain.remove().expect("removed");
         assert_eq!(node.read("10-pods.conflist"), list);
         let left = |directory| fs::read_dir(directory).expect("there").count();
-        assert_eq!(left(&node.chain.programs), 0);
+        assert_eq!(left(&node.chain.programs), 3);
         assert_eq!(left(&node.chain.configurations), 4);
     }
 
@@ -211,6 +236,11 @@ mod tests {
         node.chain.install().expect("installed");
         for (name, content, cause) in [
             ("05-empty.conflist", json!([]), "neither"),
+            (
+                "04-elsewhere.conf",
+                json!({ "type": "cilium" }),
+                "nodeAgent.networkPlugins",
+            ),
             ("00-multus.conf", json!({ "type": "multus-shim" }), "Multus"),
             ("00-a.conf", json!({ "type": "ptp" }), "a later name"),
         ] {

@@ -17,6 +17,7 @@ mod members;
 mod networks;
 pub mod plugin;
 mod removal;
+pub mod wait;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::IpAddr;

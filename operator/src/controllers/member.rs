@@ -26,6 +26,7 @@ use crate::back_off::about;
 use crate::cli::Switch;
 use crate::context::Context;
 use crate::error::Error;
+use crate::node_agents::running_nodes;
 use crate::node_agents::running_pods::{is_on_node, join};
 use crate::status::{self, now};
 use crate::unmarked::Pods;
@@ -57,6 +58,7 @@ pub(super) async fn reconcile(
     let members = &findings.catalog.members;
     let registered = worker.observations.get(&own, group);
     let marked = stores.pods.within(&own);
+    let agents = running_nodes(context);
     let (pods, places): (Vec<MemberPod>, Vec<Place>) = marked
         .iter()
         .filter(|pod| is_concerned(pod, &name, members))
@@ -64,6 +66,14 @@ pub(super) async fn reconcile(
             let mut view = MemberPod::new(pod)?;
             // The probe of a pod that joined later tells of the groups it was made with.
             view.ready &= registered.is_some() || belongs(pod, &name);
+            if view.on_node
+                && view
+                    .node
+                    .as_ref()
+                    .is_some_and(|node| !agents.contains(node))
+            {
+                view.lose_agent();
+            }
             Some((view, Place::of(pod)))
         })
         .unzip();

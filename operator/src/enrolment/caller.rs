@@ -11,7 +11,7 @@ use k8s_openapi::api::authentication::v1::{TokenReview, TokenReviewSpec, UserInf
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus};
 use kube::api::PostParams;
 use kube::{Api, Client};
-use operator_core::group_member::pods::has_member_on_node;
+use operator_core::group_member::pods::{has_member_on_node, has_sidecar};
 use operator_core::node_context::next_hops;
 
 use super::tokens::{self, Judgements};
@@ -46,6 +46,15 @@ impl Caller {
                 let key =
                     bound_pod(&user).ok_or_else(|| rejected("the token is not bound to a pod"))?;
                 let pod = find(context, &key).await?;
+                // Any pod can request a token for this audience, and the response gives access to the group's keys.
+                if has_member_on_node(&pod) {
+                    return Err(no_agent());
+                }
+                if !has_sidecar(&pod) {
+                    let message =
+                        "the pod has no sidecar: no GroupMember chose it when it was created";
+                    return Err(Refused::forbidden("NotSelected", message));
+                }
                 (key, pod)
             }
         };

@@ -58,8 +58,12 @@ fn cluster() -> (ApiServer, String) {
     }] });
     put(format!("{RESOURCES}/groupmembers/edge"), edge);
     let pod = |name: &str, labels: Value, phase: &str| {
+        let privileged = json!({ "capabilities": { "add": ["NET_ADMIN"] } });
+        let sidecar = json!({ "name": pod::CONTAINER, "securityContext": (name != "bare").then_some(privileged) });
+        let annotations = (name == "own-token").then(|| json!({ ANNOTATION: "{}" }));
         let object = json!({
-            "metadata": { "name": name, "namespace": "wan", "labels": labels },
+            "metadata": { "name": name, "namespace": "wan", "labels": labels, "annotations": annotations },
+            "spec": { "initContainers": [sidecar], "containers": [] },
             "status": { "phase": phase, "podIP": "10.0.0.7", "podIPs": [{ "ip": "10.0.0.7" }] },
         });
         let made = server.put(&format!("{NAMESPACE}/pods/{name}"), object);
@@ -74,6 +78,8 @@ fn cluster() -> (ApiServer, String) {
         ("edge", "web", "Running"),
         ("ended", "web", "Succeeded"),
         ("again", "web", "Running"),
+        ("bare", "web", "Running"),
+        ("own-token", "web", "Running"),
     ] {
         let mut uid = pod(name, member(app), phase);
         if name == "again" {
@@ -135,6 +141,8 @@ fn asks(who: &str) -> (Option<String>, &'static str) {
         "the same for the name of another pod" => (own("web-0").0, "web-1"),
         "a pod that no GroupMember chooses" => own("other"),
         "a pod with the name of a gateway" => own("edge"),
+        "a chosen pod without a working sidecar" => own("bare"),
+        "a pod whose member runs on its node, with its own token" => own("own-token"),
         "a pod that has ended" => own("ended"),
         "a pod that was made again since its token" => own("again"),
         "a pod with a token for the API server" => {

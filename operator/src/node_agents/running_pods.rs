@@ -12,7 +12,7 @@ use operator_core::labels;
 use operator_core::selection::PodLabels;
 use serde_json::Value;
 
-use super::ready_nodes;
+use super::{readiness_gate, ready_nodes};
 use crate::api;
 use crate::context::Context;
 use crate::error::{Doing as _, Error};
@@ -50,7 +50,8 @@ pub(crate) async fn join(
 pub(super) async fn release(context: &Context) -> Result<(), Error> {
     let mut outcome = Ok(());
     for pod in context.stores.pods.all() {
-        if let Some(patch) = injection::leaving(&pod) {
+        // The operator no longer sees a pod that has left, so its gate must be open first.
+        if let Some(patch) = injection::leaving(&pod).filter(|_| !readiness_gate::is_closed(&pod)) {
             outcome = outcome.and(change(context, &pod, patch, "leaves").await);
         }
     }

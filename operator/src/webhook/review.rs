@@ -51,7 +51,12 @@ const POD: Kept = Kept::Fields(&[
             ("nodeSelector", Kept::Entries),
             ("initContainers", Kept::Elements(&CONTAINER)),
             ("containers", Kept::Elements(&CONTAINER)),
-            ("volumes", Kept::Elements(&NAMED)),
+            ("volumes", Kept::Elements(&VOLUME)),
+            ("readinessGates", Kept::Elements(&Kept::Entries)),
+            (
+                "securityContext",
+                Kept::Fields(&[("runAsUser", Kept::Kind)]),
+            ),
         ]),
     ),
 ]);
@@ -62,13 +67,33 @@ const CONTAINER: Kept = Kept::Fields(&[
     ("startupProbe", Kept::Kind),
     (
         "securityContext",
-        Kept::Fields(&[(
-            "capabilities",
-            Kept::Fields(&[("add", Kept::Elements(&Kept::Kind))]),
-        )]),
+        Kept::Fields(&[
+            ("runAsUser", Kept::Kind),
+            (
+                "capabilities",
+                Kept::Fields(&[("add", Kept::Elements(&Kept::Kind))]),
+            ),
+        ]),
+    ),
+    (
+        "resources",
+        Kept::Fields(&[("requests", Kept::Entries), ("limits", Kept::Entries)]),
     ),
     ("volumeMounts", Kept::Elements(&NAMED)),
 ]);
+
+const VOLUME: Kept = Kept::Fields(&[
+    ("name", Kept::Kind),
+    (
+        "projected",
+        Kept::Fields(&[("sources", Kept::Elements(&PROJECTION))]),
+    ),
+]);
+
+const PROJECTION: Kept = Kept::Fields(&[(
+    "serviceAccountToken",
+    Kept::Fields(&[("audience", Kept::Kind)]),
+)]);
 
 const NAMED: Kept = Kept::Fields(&[("name", Kept::Kind)]);
 
@@ -230,7 +255,7 @@ mod tests {
                         "name": "getvpn",
                         "restartPolicy": "Always",
                         "startupProbe": {},
-                        "securityContext": { "capabilities": { "add": ["NET_ADMIN"] } },
+                        "securityContext": { "runAsUser": 0, "capabilities": { "add": ["NET_ADMIN"] } },
                         "volumeMounts": [{ "name": "data" }],
                     }],
                     "containers": {},

@@ -1,6 +1,7 @@
 {{- if .Values.nodeAgent.enabled }}
 {{- if .Values.rbac.create }}
-# The operator says by a label which nodes have an agent, and by labels and annotations which running pods are members.
+# The operator says by a label which nodes have an agent, and by labels and annotations which running pods are members. It sets
+# the readiness gate of those pods in their status.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -8,7 +9,7 @@ metadata:
   {{- include "getvpn.metadata" . | nindent 2 }}
 rules:
   - apiGroups: [""]
-    resources: [nodes, pods]
+    resources: [nodes, pods, pods/status]
     verbs: [patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -40,7 +41,7 @@ spec:
       - apiGroups: [""]
         apiVersions: [v1]
         operations: [UPDATE]
-        resources: [nodes, pods]
+        resources: [nodes, pods, pods/status]
   matchConditions:
     - name: by-the-operator
       expression: request.userInfo.username == '{{ printf "system:serviceaccount:%s:%s" .Release.Namespace (include "getvpn.serviceAccountName" .) }}'
@@ -69,6 +70,14 @@ spec:
         && [variables.labelsBefore, variables.labelsAfter].all(all, !(it in all) || all[it] == 'member')))
         && variables.annotationsChanged.all(it, it in ['getvpn.dev/injected', 'getvpn.dev/node-member']))
       message: "the account of getvpn's operator may only change the label `getvpn.dev/node-agent` of a node, and the labels and annotations that make a pod a member"
+      reason: Forbidden
+    - expression: >-
+        !has(request.subResource) || request.subResource != 'status' || (
+        dyn(object.status).all(it, it == 'conditions' || (it in dyn(oldObject.status) && dyn(object.status)[it] == dyn(oldObject.status)[it]))
+        && dyn(oldObject.status).all(it, it in dyn(object.status))
+        && dyn(object.status).conditions.filter(it, it.type != 'getvpn.dev/node-agent-running')
+        == ('conditions' in dyn(oldObject.status) ? dyn(oldObject.status).conditions : []).filter(it, it.type != 'getvpn.dev/node-agent-running'))
+      message: "the account of getvpn's operator may only change the condition `getvpn.dev/node-agent-running` in the status of a pod"
       reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -1,6 +1,7 @@
 //! What the conditions of resources tell.
 
 use operator_core::group_member::coverage::{NO_PERMIT_RULE, TRAFFIC_IN_CLEAR};
+use operator_core::group_member::pods::NODE_AGENT_UNAVAILABLE;
 use operator_core::group_member::selector::SELECTOR_FITS_NO_POD;
 use operator_core::key_server::status::KEY_SERVER_MISMATCH;
 use serde_json::Value;
@@ -20,6 +21,10 @@ const REMEDIES: &[(&str, &str)] = &[
     (
         KEY_SERVER_MISMATCH,
         "delete the PersistentVolumeClaim and the pod of the key server that is not admitted, as docs/how-to/runbooks/quorum-at-risk.md shows: with an empty volume it joins the others",
+    ),
+    (
+        NODE_AGENT_UNAVAILABLE,
+        "`kubectl get pods -A -o wide -l getvpn.dev/role=node-agent` shows the agents; start the one of that node, or move the pods to another node",
     ),
     (
         NO_PERMIT_RULE,
@@ -83,11 +88,12 @@ pub(super) fn diagnose(object: &Value, findings: &mut Vec<Finding>) {
                     | "Accepted"
                     | TRAFFIC_IN_CLEAR
             );
-            let severity = if urgent || reason == KEY_SERVER_MISMATCH {
-                Severity::Error
-            } else {
-                Severity::Warning
-            };
+            let severity =
+                if urgent || [KEY_SERVER_MISMATCH, NODE_AGENT_UNAVAILABLE].contains(&reason) {
+                    Severity::Error
+                } else {
+                    Severity::Warning
+                };
             let message = format!("{aspect} is {status}: {message}");
             let kind = kind.to_lowercase();
             let events = format!("`kubectl describe {kind} {name}` shows its Events");

@@ -3,6 +3,7 @@
 use crds::v1alpha1::GroupMemberStatus;
 
 use super::coverage::TRAFFIC_IN_CLEAR;
+use super::pods::NODE_AGENT_UNAVAILABLE;
 use super::status::{INJECTION_ALLOWED, NO_SIDECAR, REGISTERED};
 use crate::conditions::{STALLED, turned};
 use crate::events::{Notice, Reason};
@@ -13,7 +14,8 @@ pub fn notices(before: &GroupMemberStatus, after: &GroupMemberStatus) -> Vec<Not
     let refused = new(STALLED, "True");
     // The webhook names each pod in the network of its node.
     let not_allowed = new(INJECTION_ALLOWED, "False").filter(|is| is.reason != "HostNetwork");
-    let without = new(REGISTERED, "False").filter(|is| is.reason == NO_SIDECAR);
+    let without = new(REGISTERED, "False")
+        .filter(|is| [NO_SIDECAR, NODE_AGENT_UNAVAILABLE].contains(&is.reason.as_str()));
     let in_clear = new(TRAFFIC_IN_CLEAR, "True");
     // What differs only in its note is one Event, which counts: the actions tell them apart.
     [

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crds::node_member::ANNOTATION;
+use crds::node_member::{ANNOTATION, WAIT_CONTAINER};
 use crds::pod::{CONTAINER, NO_TUN_DEVICE};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodSpec};
@@ -13,6 +13,9 @@ use crate::selection::{PodLabels, Selectors};
 
 /// For how many seconds a new pod may be without keys before that is a fault.
 const STARTING_SECONDS: i64 = 60;
+
+/// Reason of a pod, and of its GroupMember, while the agent that should run its member does not run.
+pub const NODE_AGENT_UNAVAILABLE: &str = "NodeAgentUnavailable";
 
 /// A pod with a sidecar.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +76,32 @@ pub fn is_left_behind(pod: &Pod, members: &Selectors<'_>) -> bool {
 /// Whether the pod's member runs outside of it, by the agent of its node.
 pub fn has_member_on_node(pod: &Pod) -> bool {
     labels::annotation(&pod.metadata, ANNOTATION).is_some()
+}
+
+/// Returns whether the pod has a sidecar with the capability that it needs to encrypt.
+pub fn has_sidecar(pod: &Pod) -> bool {
+    let sidecars = containers(pod).filter(|container| container.name == CONTAINER);
+    let added = sidecars.filter_map(|it| {
+        it.security_context
+            .as_ref()?
+            .capabilities
+            .as_ref()?
+            .add
+            .as_ref()
+    });
+    added.flatten().any(|capability| capability == "NET_ADMIN")
+}
+
+/// Returns whether the pod has an init container that has yet to see its member ready.
+fn waits_for_member(pod: &Pod) -> bool {
+    let statuses = pod
+        .status
+        .iter()
+        .flat_map(|it| &it.init_container_statuses)
+        .flatten();
+    // An init container is ready once it has succeeded.
+    let mut waiting = statuses.filter(|status| status.name == WAIT_CONTAINER);
+    waiting.any(|status| !status.ready)
 }
 
 /// Whether everything in a pod has ended for good. One that is being deleted may still work.
@@ -210,8 +239,7 @@ impl MemberPod {
             .and_then(|status| status.pod_ip.as_deref())
             .and_then(|address| address.parse().ok());
         let ready = if on_node {
-            // No container starts, and no address is known, before its member holds keys.
-            address.is_some()
+            address.is_some() && !waits_for_member(pod)
         } else {
             container.is_some_and(|container| container.ready)
         };
@@ -235,6 +263,12 @@ impl MemberPod {
     /// older, and another replica of the operator may have heard something newer.
     pub fn is_registered(&self, listed: Option<bool>) -> bool {
         self.ready && listed.unwrap_or(true)
+    }
+
+    /// Records that no agent runs on the pod's node, so that its member does not run either.
+    pub fn lose_agent(&mut self) {
+        self.ready = false;
+        self.waiting = Some(NODE_AGENT_UNAVAILABLE.to_owned());
     }
 
     /// Whether it has not had the time to register yet.

@@ -11,7 +11,7 @@ use crds::v1alpha1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::coverage::{ADDRESS_WITHOUT_PERMIT_RULE, NO_PERMIT_RULE};
-use super::pods::MemberPod;
+use super::pods::{MemberPod, NODE_AGENT_UNAVAILABLE};
 use super::selector::NO_MATCHING_PODS;
 use super::warnings::member_warnings;
 use crate::conditions::{
@@ -263,6 +263,14 @@ fn of_sidecars(facts: &Facts<'_>, pods: &[Judged<'_>]) -> Finding {
     if missing.is_empty() {
         return Finding::new(REGISTERED, true, "AllRegistered", "every pod is registered");
     }
+    let without_agent = missing.iter().map(|judged| judged.pod);
+    let without_agent =
+        without_agent.filter(|pod| pod.waiting.as_deref() == Some(NODE_AGENT_UNAVAILABLE));
+    if let Some(names) = first_few(without_agent.map(place)) {
+        let message =
+            format!("the node agent does not run, so these pods drop protected traffic: {names}");
+        return Finding::new(REGISTERED, false, NODE_AGENT_UNAVAILABLE, message);
+    }
     let refused = missing
         .iter()
         .any(|pod| pod.reason.as_deref() == Some(NOT_AUTHORIZED));
@@ -370,16 +378,21 @@ fn multicast(facts: &Facts<'_>) -> Option<Finding> {
             let report = facts.reports.get(&pod.uid);
             report.is_some_and(|report| report.without_multicast.contains(interface))
         })
-        .map(|pod| match &pod.node {
-            Some(node) => format!("`{}` on node `{node}`", pod.name),
-            None => format!("`{}`", pod.name),
-        });
+        .map(place);
     let deaf = first_few(deaf)?;
     let message = format!(
         "rekeys go by multicast, which `{interface}` does not carry in {deaf}; such a pod registers again before its keys end: enable multicast there, or set `rekey.transport: Unicast` in the group"
     );
     let reason = "InterfaceWithoutMulticast";
     Some(Finding::new(MULTICAST_UNAVAILABLE, true, reason, message))
+}
+
+/// Names a pod and its node.
+fn place(pod: &MemberPod) -> String {
+    match &pod.node {
+        Some(node) => format!("`{}` on node `{node}`", pod.name),
+        None => format!("`{}`", pod.name),
+    }
 }
 
 /// The first few that are not in order, with the time since when.

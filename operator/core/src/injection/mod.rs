@@ -132,7 +132,7 @@ pub enum Reason {
     GroupNotFound,
     /// The pod's GroupMembers contradict each other.
     ConflictingMembers,
-    /// A container or volume of the pod has a name that the sidecar needs.
+    /// A container, volume or token audience of the pod has a name that is the sidecar's.
     NameTaken,
     /// The member is to run on the node, and nodes have no agents.
     NoNodeAgent,
@@ -212,10 +212,7 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
         if !template.node_agents {
             return refuse(Reason::NoNodeAgent, NO_NODE_AGENT, &members);
         }
-        return inject(
-            on_node::additions(pod, &members, &template.version),
-            &members,
-        );
+        return inject(on_node::additions(pod, &members, template), &members);
     }
     if template.tun == TunDevice::HostPath && is(pod, "/spec/hostUsers", false) {
         let message = "the node's /dev/net/tun cannot be mounted into a pod with `hostUsers: false`; install the operator with `injection.tunDevice` set to `Runtime` or to the resource of a device plugin";
@@ -226,6 +223,14 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
             "container `{}` mounts `{}`, which is for the sidecar alone; give your volume another name",
             selection::shown(container),
             selection::shown(volume)
+        );
+        return refuse(Reason::NameTaken, message, &members);
+    }
+    if let Some(volume) = sidecar::foreign_token(pod) {
+        let message = format!(
+            "volume `{}` requests a token for the audience `{}`, which is for the sidecar alone; remove it",
+            selection::shown(volume),
+            crds::pod::TOKEN_AUDIENCE
         );
         return refuse(Reason::NameTaken, message, &members);
     }

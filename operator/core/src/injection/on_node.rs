@@ -1,7 +1,9 @@
-//! What makes a pod a member without a container in it (`placement: Node`): an annotation for the agent of its node, labels, and the
-//! nodes that have an agent. A pod that runs can get and lose the first two.
+//! What makes a pod a member without a sidecar (`placement: Node`): an annotation for the agent of its node and labels, which a
+//! running pod can also get and lose. A new pod also gets a node selector, a readiness gate and an init container.
 
-use crds::node_member::{ANNOTATION, NODE_LABEL, READY};
+use crds::node_member::{
+    ANNOTATION, NODE_LABEL, READINESS_GATE, READY, WAIT_CONTAINER, WAIT_VARIABLE,
+};
 use crds::v1alpha1::{GroupMember, MemberPlacement};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Map, Value, json};
@@ -10,6 +12,9 @@ use super::patch::{self, Addition};
 use super::{Catalog, Decision, Template, decide, record, sidecar};
 use crate::labels;
 use crate::selection::name;
+
+/// The user of the init container, unless the pod names one other than root.
+const NONROOT: u64 = 65_532;
 
 /// Whether the pod's member runs on its node. All of `members` say the same.
 pub(super) fn is_wanted(members: &[&GroupMember]) -> bool {
@@ -72,8 +77,12 @@ fn metadata(pod: &Pod, labels: Map<String, Value>, annotations: Map<String, Valu
 }
 
 /// What is added to a new pod; nothing when all of it is there.
-pub(super) fn additions(pod: &Value, members: &[&GroupMember], version: &str) -> Vec<Addition> {
-    let [labels, annotations] = marks(members, version);
+pub(super) fn additions(
+    pod: &Value,
+    members: &[&GroupMember],
+    template: &Template,
+) -> Vec<Addition> {
+    let [labels, annotations] = marks(members, &template.version);
     let nodes = [(NODE_LABEL.to_owned(), READY.to_owned())];
     let mut patch = Vec::new();
     for (place, entries) in [
@@ -90,5 +99,53 @@ pub(super) fn additions(pod: &Value, members: &[&GroupMember], version: &str) ->
             patch::put(&mut patch, pod, place, missing);
         }
     }
+    let mut containers = sidecar::list(pod, "/spec/initContainers").iter();
+    if !containers.any(|it| sidecar::name_of(it) == WAIT_CONTAINER) {
+        patch::insert_first(
+            &mut patch,
+            pod,
+            "/spec/initContainers",
+            wait_container(pod, template),
+        );
+    }
+    let gate = json!({ "conditionType": READINESS_GATE });
+    if !sidecar::list(pod, "/spec/readinessGates").contains(&gate) {
+        patch::append(&mut patch, pod, "/spec/readinessGates", vec![gate]);
+    }
     patch
+}
+
+/// Returns the init container that holds back the others. It needs no privilege.
+fn wait_container(pod: &Value, template: &Template) -> Value {
+    let first = &pod["spec"]["containers"][0];
+    // With the first container's resources, the pod's requests, its QoS class and its fit with a quota stay as they are.
+    let mut resources = json!({});
+    for (kind, name) in ["requests", "limits"]
+        .into_iter()
+        .flat_map(|kind| [(kind, "cpu"), (kind, "memory")])
+    {
+        if let Some(quantity) = first["resources"][kind].get(name) {
+            resources[kind][name] = quantity.clone();
+        }
+    }
+    let users = [first, &pod["spec"]].map(|it| it["securityContext"]["runAsUser"].as_u64());
+    let user = users.into_iter().flatten().find(|user| *user != 0);
+    let annotation = format!("metadata.annotations['{ANNOTATION}']");
+    json!({
+        "name": WAIT_CONTAINER,
+        "image": template.image,
+        // The agent has pulled this image, so the pod's namespace needs no pull secret.
+        "imagePullPolicy": if template.image_pull_policy == "Never" { "Never" } else { "IfNotPresent" },
+        "args": ["wait"],
+        "env": [{ "name": WAIT_VARIABLE, "valueFrom": { "fieldRef": { "apiVersion": "v1", "fieldPath": annotation } } }],
+        "resources": resources,
+        "securityContext": {
+            "runAsUser": user.unwrap_or(NONROOT),
+            "runAsNonRoot": true,
+            "allowPrivilegeEscalation": false,
+            "readOnlyRootFilesystem": true,
+            "capabilities": { "drop": ["ALL"] },
+            "seccompProfile": { "type": "RuntimeDefault" },
+        },
+    })
 }

@@ -122,7 +122,7 @@ fn exists(pod: &Value, place: &str) -> bool {
     pod.pointer(place).is_some_and(|value| !value.is_null())
 }
 
-fn insert_first(patch: &mut Vec<Addition>, pod: &Value, place: &str, value: Value) {
+pub(super) fn insert_first(patch: &mut Vec<Addition>, pod: &Value, place: &str, value: Value) {
     patch.push(if exists(pod, place) {
         Addition::new(format!("{place}/0"), value)
     } else {
@@ -130,7 +130,7 @@ fn insert_first(patch: &mut Vec<Addition>, pod: &Value, place: &str, value: Valu
     });
 }
 
-fn append(patch: &mut Vec<Addition>, pod: &Value, place: &str, values: Vec<Value>) {
+pub(super) fn append(patch: &mut Vec<Addition>, pod: &Value, place: &str, values: Vec<Value>) {
     if exists(pod, place) {
         let at_end = |value| Addition::new(format!("{place}/-"), value);
         patch.extend(values.into_iter().map(at_end));

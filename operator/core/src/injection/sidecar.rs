@@ -165,6 +165,19 @@ pub(super) fn borrower(pod: &Value) -> Option<(&str, &str)> {
         })
 }
 
+/// Returns the name of a volume, other than the sidecar's, with a token that would get the keys of the pod's groups.
+pub(super) fn foreign_token(pod: &Value) -> Option<&str> {
+    let has_token = |volume: &&Value| {
+        let mut sources = list(volume, "/projected/sources").iter();
+        sources.any(|source| source["serviceAccountToken"]["audience"] == pod::TOKEN_AUDIENCE)
+    };
+    let mut names = list(pod, "/spec/volumes")
+        .iter()
+        .filter(has_token)
+        .map(name_of);
+    names.find(|name| *name != ENROLMENT_VOLUME)
+}
+
 /// The name of a container, volume or mount.
 pub(super) fn name_of(value: &Value) -> &str {
     value["name"].as_str().unwrap_or_default()

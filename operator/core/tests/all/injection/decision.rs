@@ -379,6 +379,19 @@ fn people_are_warned_of_an_open_pod_in_short_words() {
 }
 
 #[test]
+fn a_pod_that_requests_the_token_of_its_sidecar_is_refused() {
+    let mut pod = phone();
+    let token =
+        json!({ "serviceAccountToken": { "audience": "getvpn.dev/enrolment", "path": "token" } });
+    pod["spec"]["volumes"] = json!([{ "name": "own", "projected": { "sources": [token] } }]);
+    let (_, message) = refusal(&pod);
+    assert!(
+        message.starts_with("volume `own` requests a token"),
+        "{message}"
+    );
+}
+
+#[test]
 fn a_pod_with_a_user_namespace_needs_a_device_that_is_not_mounted() {
     let mut pod = phone();
     pod["spec"]["hostUsers"] = json!(false);
@@ -396,9 +409,14 @@ fn a_pod_whose_member_runs_on_the_node_keeps_its_containers_and_runs_where_there
     let mut pod = phone();
     pod["spec"]["nodeSelector"] = json!({ "disk": "fast" });
     let after = patched(&pod, &operations(judge_among(&pod, &template(), &objects)));
-    for list in ["initContainers", "containers", "volumes"] {
+    for list in ["containers", "volumes"] {
         assert_eq!(after["spec"][list], pod["spec"][list], "{list}");
     }
+    let wait = &after["spec"]["initContainers"][0];
+    assert_eq!(wait["name"], "getvpn-wait");
+    assert_eq!(wait["securityContext"]["runAsNonRoot"], true);
+    let gate = json!([{ "conditionType": "getvpn.dev/node-agent-running" }]);
+    assert_eq!(after["spec"]["readinessGates"], gate);
     let nodes = json!({ "disk": "fast", "getvpn.dev/node-agent": "ready" });
     assert_eq!(after["spec"]["nodeSelector"], nodes);
     assert_eq!(after["metadata"]["labels"]["getvpn.dev/role"], "member");

@@ -1,0 +1,74 @@
+//! Takes pods out of their Services while the agent of their node does not run.
+
+use crds::node_member::READINESS_GATE;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::{Patch, PatchParams};
+use kube::{Api, ResourceExt};
+use operator_core::group_member::pods::{NODE_AGENT_UNAVAILABLE, is_going};
+use operator_core::injection::leaving;
+use serde_json::json;
+
+use super::running_nodes;
+use crate::context::Context;
+use crate::error::{Doing as _, Error};
+use crate::status::now;
+
+/// Returns the node of a pod that has the gate, is scheduled and is not ending.
+fn gated_node(pod: &Pod) -> Option<&String> {
+    let spec = pod.spec.as_ref().filter(|_| !is_going(pod))?;
+    let mut gates = spec.readiness_gates.iter().flatten();
+    spec.node_name
+        .as_ref()
+        .filter(|_| gates.any(|gate| gate.condition_type == READINESS_GATE))
+}
+
+fn condition(pod: &Pod) -> Option<bool> {
+    let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();
+    let found = conditions.find(|it| it.type_ == READINESS_GATE);
+    found.map(|it| it.status == "True")
+}
+
+/// Returns whether the pod waits for its first condition.
+pub(super) fn is_unset(pod: &Pod) -> bool {
+    gated_node(pod).is_some() && condition(pod).is_none()
+}
+
+/// Returns whether the gate keeps the pod from becoming ready.
+pub(super) fn is_closed(pod: &Pod) -> bool {
+    gated_node(pod).is_some() && condition(pod) != Some(true)
+}
+
+/// Sets the condition of every pod with the gate. A pod that leaves its groups no longer depends on an agent.
+pub(super) async fn update(context: &Context) -> Result<(), Error> {
+    let running = running_nodes(context);
+    let mut outcome = Ok(());
+    for pod in context.stores.pods.all() {
+        let wanted = gated_node(&pod).map(|node| running.contains(node) || leaving(&pod).is_some());
+        if let Some(open) = wanted.filter(|_| wanted != condition(&pod)) {
+            outcome = outcome.and(set(context, &pod, open).await);
+        }
+    }
+    outcome
+}
+
+async fn set(context: &Context, pod: &Pod, open: bool) -> Result<(), Error> {
+    let (namespace, name) = (pod.namespace().unwrap_or_default(), pod.name_any());
+    let condition = json!({
+        "type": READINESS_GATE,
+        "status": if open { "True" } else { "False" },
+        "reason": (!open).then_some(NODE_AGENT_UNAVAILABLE),
+        "lastTransitionTime": now(),
+    });
+    // A strategic merge leaves the kubelet's conditions as they are.
+    let patch = Patch::Strategic(json!({ "status": { "conditions": [condition] } }));
+    let pods: Api<Pod> = Api::namespaced(context.client.clone(), &namespace);
+    match pods
+        .patch_status(&name, &PatchParams::default(), &patch)
+        .await
+    {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+        patched => patched
+            .map(drop)
+            .doing(|| format!("set the readiness gate of pod {namespace}/{name}")),
+    }
+}
