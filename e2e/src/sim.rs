@@ -61,6 +61,16 @@ pub struct Seen {
     pub restarts: u64,
     /// Key servers that lost their disk.
     pub disks_lost: u64,
+    /// Restores of one key server, of two, and of all of them from an old backup.
+    pub one_restored: u64,
+    pub two_restored: u64,
+    pub all_restored: u64,
+    /// Key servers that discarded their log because restored ones had continued without it.
+    pub diverged: u64,
+    /// Times that a primary replaced all keys because its state may have been old.
+    pub resets: u64,
+    /// Evictions that a key server repeated after the others had lost them.
+    pub evictions_repeated: u64,
     /// How often all key servers stood still together.
     pub standstills: u64,
     pub member_restarts: u64,
@@ -85,7 +95,7 @@ pub struct Seen {
 
 impl Seen {
     /// Names and counts, for tables and to find what never happened.
-    pub fn counts(mut self) -> [(&'static str, u64); 22] {
+    pub fn counts(mut self) -> [(&'static str, u64); 28] {
         self.table().map(|(name, count)| (name, *count))
     }
 
@@ -96,7 +106,7 @@ impl Seen {
         }
     }
 
-    fn table(&mut self) -> [(&'static str, &mut u64); 22] {
+    fn table(&mut self) -> [(&'static str, &mut u64); 28] {
         [
             ("datagrams carried", &mut self.datagrams),
             ("datagrams lost", &mut self.lost),
@@ -111,6 +121,12 @@ impl Seen {
             ),
             ("key servers restarted", &mut self.restarts),
             ("disks lost", &mut self.disks_lost),
+            ("one key server restored", &mut self.one_restored),
+            ("two key servers restored", &mut self.two_restored),
+            ("all key servers restored", &mut self.all_restored),
+            ("logs discarded", &mut self.diverged),
+            ("keys reset", &mut self.resets),
+            ("lost evictions repeated", &mut self.evictions_repeated),
             ("all key servers stood still", &mut self.standstills),
             ("members restarted", &mut self.member_restarts),
             ("rekeys accepted", &mut self.rekeys_accepted),
@@ -176,6 +192,8 @@ pub enum Event {
     },
     /// An administrator changes how many bits a Sender-ID has: everybody has to register again.
     NewEpoch,
+    /// All key servers start from a backup that lacks the last registration of a member.
+    Restore,
 }
 
 /// Runs a world whose keys live for an hour, in which nothing happens but `event`, and answers how long it took until

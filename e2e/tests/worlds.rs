@@ -139,7 +139,8 @@ fn every_planted_defect_is_found_by_its_rule() {
     for &plant in <Plant as clap::ValueEnum>::value_variants() {
         // Whoever has a defect may fall behind before it does worse; another seed shows that then.
         let tells = |broken: &Violation| {
-            broken.rule != Rule::Converges || plant.found_by().contains(&Rule::Converges)
+            !matches!(broken.rule, Rule::Converges | Rule::NothingLost)
+                || plant.found_by().contains(&broken.rule)
         };
         let mut broken = (0..PLANT_SEEDS).filter_map(|seed| run(seed, Some(plant)).err());
         let found = broken.find(tells);
@@ -171,5 +172,12 @@ fn no_packet_is_lost_when_everybody_has_to_register_again() {
     for seed in 0..20 {
         let took = run_event(seed, Event::NewEpoch).unwrap_or_else(|broken| panic!("{broken}"));
         println!("seed {seed}: in order after {took:?}");
+    }
+}
+
+#[test]
+fn no_packet_is_lost_when_all_key_servers_start_from_an_old_backup() {
+    for seed in 0..20 {
+        run_event(seed, Event::Restore).unwrap_or_else(|broken| panic!("{broken}"));
     }
 }

@@ -8,18 +8,10 @@
 use std::time::Duration;
 
 use gm_core::member::GroupMember;
-use netlink_sys::{AsyncSocketExt, TokioSocket, protocols::NETLINK_KOBJECT_UEVENT};
 use runtime::clock;
 use runtime::standstill::Clocks;
+use runtime::vm_generation::VmGeneration;
 use tokio::time::{Interval, MissedTickBehavior};
-
-use crate::{netlink, or_never};
-
-/// The group to which the kernel sends events of devices.
-const EVENTS: u32 = 1;
-
-/// What the event of another generation says among other things.
-const NEW_GENERATION: &[u8] = b"NEW_VMGENID=1";
 
 /// Between two looks at the clocks.
 const LOOK: Duration = Duration::from_secs(1);
@@ -57,7 +49,7 @@ impl Sign {
 }
 
 pub struct Signs {
-    events: Option<TokioSocket>,
+    generation: VmGeneration,
     clocks: Clocks,
     looks: Interval,
 }
@@ -65,13 +57,10 @@ pub struct Signs {
 impl Signs {
     /// Waits from now on. Needs a tokio runtime.
     pub fn open() -> Self {
-        let events = netlink::subscribe(NETLINK_KOBJECT_UEVENT, &[EVENTS]).inspect_err(|error| {
-            tracing::warn!(%error, "snapshots and clones of this machine are detected late");
-        });
         let mut looks = tokio::time::interval(LOOK);
         looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
-            events: events.ok(),
+            generation: VmGeneration::watch(),
             clocks: Clocks::read(),
             looks,
         }
@@ -80,18 +69,8 @@ impl Signs {
     /// The next one. Nothing is lost when the future is dropped.
     pub async fn next(&mut self) -> Sign {
         loop {
-            let event = self.events.as_ref().map(|socket| socket.recv_from_full());
             tokio::select! {
-                event = or_never(event) => match event {
-                    Ok((octets, _)) if says_new_generation(&octets) => return Sign::Copied,
-                    Ok(_) => {}
-                    // There were more than the socket can hold.
-                    Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => {}
-                    Err(error) => {
-                        tracing::warn!(%error, "snapshots and clones of this machine are detected late from now on");
-                        self.events = None;
-                    }
-                },
+                () = self.generation.changed() => return Sign::Copied,
                 _ = self.looks.tick() => {
                     let clocks = Clocks::read();
                     let stood = clocks.stood_since(&self.clocks);
@@ -105,16 +84,10 @@ impl Signs {
     }
 }
 
-/// An event is a line that names it, and one for each of its variables, all ended by a zero octet.
-fn says_new_generation(event: &[u8]) -> bool {
-    event
-        .split(|octet| *octet == 0)
-        .any(|line| line == NEW_GENERATION)
-}
-
 #[cfg(test)]
 mod tests {
-    use netlink_sys::{AsyncSocket, Socket, SocketAddr};
+    use futures::FutureExt;
+    use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_KOBJECT_UEVENT};
 
     use super::*;
     use crate::own_network::in_own_network;
@@ -148,8 +121,7 @@ mod tests {
                 send(&[name, "ACTION=change", "OLD=NEW_VMGENID=1"]);
                 send(&[name, "ACTION=change", "NEW_VMGENID=1"]);
                 assert_eq!(signs.next().await, Sign::Copied);
-                let socket = signs.events.as_ref().expect("a socket").socket_ref();
-                assert!(socket.recv_from_full().is_err(), "both were read");
+                assert_eq!(signs.generation.changed().now_or_never(), None);
             });
         });
     }

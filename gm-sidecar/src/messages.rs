@@ -10,6 +10,7 @@ pub(crate) fn of(event: &MemberEventKind) -> &'static Message {
         MemberEventKind::RegistrationStarted { .. } => &REGISTRATION_STARTED,
         MemberEventKind::Registered { .. } => &REGISTERED,
         MemberEventKind::RegistrationFailed { .. } => &REGISTRATION_FAILED,
+        MemberEventKind::RegistrationLost { .. } => &REGISTRATION_LOST,
         MemberEventKind::Waiting { .. } => &REGISTRATION_WAITING,
         MemberEventKind::RegistrationDue { .. } => &REGISTRATION_DUE,
         MemberEventKind::RekeyAccepted { .. } => &REKEY_ACCEPTED,
@@ -49,6 +50,23 @@ runtime::messages! {
                  registered](../how-to/runbooks/members-unregistered.md).",
         cisco: "",
         kubernetes: "condition `Registered` of the GroupMember, Event `NotRegistered` of the pod",
+    }
+    REGISTRATION_LOST {
+        code: "registration_lost",
+        severity: Warning,
+        text: "the key servers do not know this registration, or this member missed a rekey; registering again",
+        advice: "This is expected once after the key servers were restored or lost their volumes. If it follows every rekey, \
+                 [rekeys do not reach this member](../how-to/runbooks/rekey-unacknowledged.md).",
+        cisco: "",
+        kubernetes: "condition `Registered` of the GroupMember",
+    }
+    SEND_FAILED {
+        code: "send_failed",
+        severity: Warning,
+        text: "cannot send a datagram to a key server",
+        advice: "`error` says why. Check the route to `remote` and the firewall of this host.",
+        cisco: "",
+        kubernetes: "",
     }
     REGISTRATION_WAITING {
         code: "registration_waiting",

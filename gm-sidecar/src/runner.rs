@@ -226,7 +226,8 @@ impl Runner {
         while let Some(transmit) = self.member.poll_transmit() {
             sent = true;
             if let Err(error) = self.ike.send(&transmit).await {
-                tracing::debug!(remote = %transmit.remote, %error, "cannot send a datagram");
+                self.journal
+                    .send_failed(clock::now(), transmit.remote, &error);
             }
         }
         sent || self.member.poll_connect().is_some()
@@ -293,6 +294,8 @@ impl Runner {
             self.enforcement.set_guard(plan, &rekey_groups);
         }
         self.judge_groups("keys", "no keys for group", |group| !group.has_keys());
+        let waiting = "waiting until running members switch to the new keys of group";
+        self.judge_groups("activation", waiting, Membership::awaits_activation);
         // Its keys may receive to their end, but nobody sends with them any more.
         self.judge_groups("membership", "excluded from group", Membership::is_excluded);
     }
@@ -334,8 +337,13 @@ impl Runner {
                 group.direction = Direction::Both;
             }
         }
-        if let Err(error) = self.data_path.install(data_plane) {
-            tracing::error!(%error, "the data path rejected the new keys");
+        match self.data_path.install(data_plane) {
+            Ok(()) => self.health.unblock("data path"),
+            Err(error) => {
+                tracing::error!(%error, "the data path rejected the new keys");
+                let reason = format!("the data path rejected the new keys: {error}");
+                self.health.block("data path", reason);
+            }
         }
     }
 

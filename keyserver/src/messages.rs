@@ -13,6 +13,8 @@ pub(crate) fn of(event: &AuditEvent) -> &'static Message {
         AuditEvent::QuorumLost => &QUORUM_LOST,
         AuditEvent::QuorumRestored { .. } => &QUORUM_RESTORED,
         AuditEvent::StoodStill { .. } => &STOOD_STILL,
+        AuditEvent::KeysReset { .. } => &KEYS_RESET,
+        AuditEvent::EvictionRepeated { .. } => &EVICTION_REPEATED,
         AuditEvent::MemberAhead { .. } => &MEMBER_AHEAD,
         AuditEvent::Refused { .. } => &REGISTRATION_REFUSED,
         AuditEvent::Authenticated { .. } => &AUTHENTICATED,
@@ -79,11 +81,69 @@ runtime::messages! {
     STOOD_STILL {
         code: "stood_still",
         severity: Warning,
-        text: "this machine was suspended or its clock jumped forward: the primary sends members the group's time in a rekey",
+        text: "this machine was suspended or its clock jumped forward: the primary replaces all keys and sends members the group's time",
         advice: "A virtual machine stands still while it is saved, copied or moved. See [packets outside of the window of \
                  pseudotime](../how-to/runbooks/pseudotime-drift.md).",
         cisco: "",
         kubernetes: "Event `RekeySent` of the group",
+    }
+    KEYS_RESET {
+        code: "keys_reset",
+        severity: Warning,
+        text: "all keys were replaced because the stored state may be outdated; members register again",
+        advice: "This follows every cold start. If volumes were restored from snapshots, [repeat the later \
+                 evictions](../how-to/backup-and-restore.md#after-a-restore).",
+        cisco: "",
+        kubernetes: "Event `RekeySent` of the group",
+    }
+    PARTIAL_START {
+        code: "partial_start",
+        severity: Warning,
+        text: "electing a primary although another key server may hold a newer state",
+        advice: "Start all key servers. One that knows further evictions repeats them when it joins.",
+        cisco: "",
+        kubernetes: "condition `KeyServersAvailable` of the group",
+    }
+    LOG_DIVERGED {
+        code: "log_diverged",
+        severity: Error,
+        text: "the other key servers were restored from snapshots and lost committed changes; discarding the log and joining them",
+        advice: "This key server repeats the evictions that it knows. [Apply the policy \
+                 again](../how-to/backup-and-restore.md#after-a-restore).",
+        cisco: "",
+        kubernetes: "",
+    }
+    EVICTION_REPEATED {
+        code: "eviction_repeated",
+        severity: Warning,
+        text: "repeating an eviction that the other key servers lost",
+        advice: "The member may have had the group's keys since the others were restored.",
+        cisco: "",
+        kubernetes: "",
+    }
+    MACHINE_RESTORED {
+        code: "machine_restored",
+        severity: Warning,
+        text: "this machine was restored from a snapshot or cloned; restarting",
+        advice: "",
+        cisco: "",
+        kubernetes: "",
+    }
+    REKEY_UNCONFIRMED {
+        code: "rekey_unconfirmed",
+        severity: Warning,
+        text: "members did not confirm a rekey and may still use the old keys",
+        advice: "`silent` says how many. See [rekeys are not acknowledged](../how-to/runbooks/rekey-unacknowledged.md).",
+        cisco: "",
+        kubernetes: "",
+    }
+    SEND_FAILED {
+        code: "send_failed",
+        severity: Warning,
+        text: "cannot send a datagram to a member",
+        advice: "`error` says why. Check `ike.addresses`, the route to `remote` and the firewall of this host.",
+        cisco: "",
+        kubernetes: "",
     }
     MEMBER_AHEAD {
         code: "member_ahead",

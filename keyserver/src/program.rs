@@ -1,12 +1,13 @@
 //! The program: arguments in, exit code out.
 
+use std::os::unix::process::CommandExt;
 use std::process::ExitCode;
 
 use clap::Parser;
 use runtime::{exit, standard_output};
 
 use crate::cli::{Arguments, Command};
-use crate::process::{self, ProcessError};
+use crate::process::{self, ProcessError, Stop};
 
 /// Where the lines about requests of administrators come from.
 const TRAIL: &str = "keyserver::admin::trail";
@@ -67,5 +68,24 @@ fn run(path: &std::path::Path) -> Result<(), ProcessError> {
         .map_err(|error| {
             ProcessError::Environment(format!("cannot start worker threads: {error}"))
         })?;
-    executor.block_on(process::run(path))
+    match executor.block_on(process::run(path))? {
+        Stop::Signal => Ok(()),
+        Stop::Diverged | Stop::MachineRestored => {
+            drop(executor);
+            let error = restart();
+            Err(ProcessError::Stopped(format!("cannot restart: {error}")))
+        }
+    }
+}
+
+/// Replaces this process by a new one with the same ID and arguments. Returns only on failure.
+fn restart() -> std::io::Error {
+    let mut arguments = std::env::args_os();
+    match std::env::current_exe() {
+        Ok(program) => std::process::Command::new(program)
+            .arg0(arguments.next().unwrap_or_default())
+            .args(arguments)
+            .exec(),
+        Err(error) => error,
+    }
 }

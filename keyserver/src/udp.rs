@@ -7,11 +7,14 @@ use std::sync::Arc;
 
 use gikev2::Transmit;
 use nix::ifaddrs::getifaddrs;
+use runtime::seldom::Seldom;
+use runtime::tell;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use crate::messages;
 use crate::multicast::{self, Route};
 
 /// The port of plain IKEv2, answered too where it can be bound.
@@ -49,6 +52,9 @@ pub enum UdpError {
 /// All sockets of a key server.
 pub struct Sockets {
     sockets: Vec<(SocketAddr, Arc<UdpSocket>)>,
+    /// The unspecified addresses of the configuration.
+    wildcards: Vec<IpAddr>,
+    send_failures: Seldom,
     received: mpsc::Receiver<Datagram>,
     _readers: JoinSet<()>,
 }
@@ -89,14 +95,21 @@ impl Sockets {
         }
         Ok(Self {
             sockets,
+            wildcards: addresses
+                .iter()
+                .copied()
+                .filter(IpAddr::is_unspecified)
+                .collect(),
+            send_failures: Seldom::default(),
             received,
             _readers: readers,
         })
     }
 
-    /// The addresses members can be spoken to from.
+    /// Returns the addresses to send from. An unspecified one comes first, and lets [`Self::send`] choose by the route.
     pub fn addresses(&self) -> Vec<IpAddr> {
-        let mut addresses: Vec<IpAddr> = self.sockets.iter().map(|(own, _)| own.ip()).collect();
+        let mut addresses = self.wildcards.clone();
+        addresses.extend(self.sockets.iter().map(|(own, _)| own.ip()));
         addresses.dedup();
         addresses
     }
@@ -118,24 +131,48 @@ impl Sockets {
     /// Sends a datagram from its local address; `multicast` says how one to a multicast address leaves.
     ///
     /// Sending never waits: a datagram the kernel has no room for is lost as on any network, and
-    /// the protocol repeats it.
+    /// the protocol repeats it. Every failure is counted, and one per second is logged.
     pub fn send(&self, transmit: &Transmit, multicast: Option<Route<'_>>) {
-        let Some((_, socket)) = self.sockets.iter().find(|(own, _)| *own == transmit.local) else {
-            tracing::warn!(local = %transmit.local, "no socket has this address; dropping a datagram");
+        let Err(error) = self.try_send(transmit, multicast) else {
             return;
         };
-        if let Some(route) = multicast
-            && let Err(error) = multicast::prepare(socket, transmit.local.ip(), route)
-        {
-            tracing::warn!(remote = %transmit.remote, %error, "cannot set up multicast");
-            return;
+        let (local, remote) = (transmit.local, transmit.remote);
+        match self.send_failures.admit(runtime::clock::now()) {
+            Some(left_out) => tell!(&messages::SEND_FAILED, %local, %remote, %error, left_out),
+            None => messages::SEND_FAILED.count(),
+        }
+    }
+
+    fn try_send(&self, transmit: &Transmit, multicast: Option<Route<'_>>) -> io::Result<()> {
+        let mut local = transmit.local;
+        if local.ip().is_unspecified() {
+            local.set_ip(self.source_towards(transmit.remote)?);
+        }
+        let Some((_, socket)) = self.sockets.iter().find(|(own, _)| *own == local) else {
+            let error = format!("this key server does not listen on {local}");
+            return Err(io::Error::new(io::ErrorKind::AddrNotAvailable, error));
+        };
+        if let Some(route) = multicast {
+            multicast::prepare(socket, local.ip(), route)?;
         }
         // The kernel is asked even when the runtime has not yet seen that the socket is writable.
-        let sent =
-            SockRef::from(socket.as_ref()).send_to(&transmit.payload, &transmit.remote.into());
-        if let Err(error) = sent {
-            tracing::debug!(remote = %transmit.remote, %error, "cannot send a datagram");
-        }
+        let socket = SockRef::from(socket.as_ref());
+        socket.send_to(&transmit.payload, &transmit.remote.into())?;
+        Ok(())
+    }
+
+    /// Returns the source address that the routing table chooses for `remote`. A multicast address needs no route: without one
+    /// this returns the first address that is not on the loopback interface.
+    fn source_towards(&self, remote: SocketAddr) -> io::Result<IpAddr> {
+        let probe = Socket::new(Domain::for_address(remote), Type::DGRAM, None)?;
+        let routed = probe.connect(&remote.into());
+        let routed = routed.and_then(|()| std::net::UdpSocket::from(probe).local_addr());
+        routed.map(|local| local.ip()).or_else(|error| {
+            let mut own = self.sockets.iter().map(|(own, _)| own.ip());
+            own.find(|own| own.is_ipv4() == remote.is_ipv4() && !own.is_loopback())
+                .filter(|_| remote.ip().is_multicast())
+                .ok_or(error)
+        })
     }
 }
 

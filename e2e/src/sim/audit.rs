@@ -1,12 +1,13 @@
 //! The rules, and a judge who sees everything: what is committed, what is on the wire, what members install.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crds::policy::GroupPolicy;
 use gikev2::crypto::digest::sha256;
+use gikev2::rekey::RESET_MESSAGE_ID;
 use gm_core::DataPlane;
+use gm_core::data_plane::SecurityAssociation;
 use keyserver_core::log_time::LogTime;
 use keyserver_core::outcome::Outcome;
 use keyserver_core::state::command::{Action, Command, Rekey};
@@ -67,12 +68,15 @@ pub(super) const GSA_REKEY: u8 = 41;
 
 type Digest = [u8; 32];
 
+/// The SPI and the first bytes of a traffic key. Restored key servers may give a new key the SPI of an old one.
+type KeyId = (u32, [u8; 16]);
+
 /// Who may hold a Sender-ID: a site in one of its lives.
 type Life = (usize, u32);
 
 #[derive(Clone, Copy)]
 struct Key {
-    /// Where in the log it came from.
+    /// Number of the commit that added it.
     introduced: usize,
     /// When it ends, by the group's time.
     ends: LogTime,
@@ -87,17 +91,25 @@ pub(super) struct Audit {
     pub(super) policy: Option<GroupPolicy>,
     /// For how long all key servers stood still: whoever hears from them afterwards uses keys for so much longer.
     pub(super) stood_still: Duration,
-    packets: HashMap<(u32, u64), Digest>,
+    packets: HashMap<(KeyId, u64), Digest>,
     messages: HashMap<([u8; 16], u8, u64), Digest>,
-    senders: HashMap<(u32, u32), Life>,
+    senders: HashMap<(KeyId, u32), Life>,
     rekeys: BTreeMap<([u8; 16], u32), BTreeSet<Digest>>,
-    keys: HashMap<u32, Key>,
-    evicted: HashMap<usize, usize>,
+    keys: HashMap<KeyId, Key>,
+    /// The key that each site last installed for an SPI.
+    held: HashMap<(usize, u32), KeyId>,
+    /// Commits so far, including those that a restore removed from the log.
+    commits: usize,
+    /// For each evicted site, the log index and the commit number of its eviction.
+    evicted: BTreeMap<usize, (usize, usize)>,
+    /// Evicted sites whose eviction a restore removed from the log.
+    pub(super) lost_evictions: BTreeSet<usize>,
     outcomes: Vec<Outcome>,
 }
 
 impl Audit {
-    /// A key server applied the entry at `index`; `life_left` says how long from now a time of the log is away.
+    /// Records that a key server applied the entry at `index`, and returns whether it was the first to do so. `life_left`
+    /// converts a time of the log.
     pub(super) fn applied(
         &mut self,
         index: usize,
@@ -105,15 +117,16 @@ impl Audit {
         outcome: &Outcome,
         now: Instant,
         life_left: impl Fn(LogTime) -> Instant,
-    ) -> Result<(), Broken> {
+    ) -> Result<bool, Broken> {
         if let Some(known) = self.outcomes.get(index) {
             if known != outcome {
                 let how =
                     format!("entry {index}: {known:?} at one key server, {outcome:?} at another");
                 return Err((Rule::OneOutcome, how));
             }
-            return Ok(());
+            return Ok(false);
         }
+        self.commits += 1;
         self.outcomes.push(outcome.clone());
         for key in self.keys.values_mut() {
             key.end = key.end.max(life_left(key.ends));
@@ -121,7 +134,16 @@ impl Audit {
         if let (Action::Rekey(rekey), Outcome::Rekeyed { .. }) = (&command.action, outcome) {
             self.rekeyed(index, rekey, now, life_left)?;
         }
-        Ok(())
+        Ok(true)
+    }
+
+    /// Records that restored key servers continue the log after its first `length` entries.
+    pub(super) fn truncated(&mut self, length: usize) {
+        self.outcomes.truncate(length);
+        let lost = self
+            .evicted
+            .extract_if(.., |_, (index, _)| *index >= length);
+        self.lost_evictions.extend(lost.map(|(site, _)| site));
     }
 
     fn rekeyed(
@@ -132,17 +154,20 @@ impl Audit {
         life_left: impl Fn(LogTime) -> Instant,
     ) -> Result<(), Broken> {
         for key in &rekey.traffic_keys {
+            // A reset skips SPIs with empty keys.
+            let Some(bytes) = key.keying_material.as_bytes().first_chunk() else {
+                continue;
+            };
             let new = Key {
-                introduced: index,
+                introduced: self.commits,
                 ends: key.ends,
                 end: life_left(key.ends).max(now),
             };
-            let known = self.keys.entry(key.spi.0).or_insert(new);
-            (known.ends, known.end) = (new.ends, new.end);
+            self.keys.insert((key.spi.0, *bytes), new);
         }
         for key in &rekey.rescheduled {
             let end = life_left(key.ends).max(now);
-            if let Some(known) = self.keys.get_mut(&key.spi.0) {
+            for (_, known) in self.keys.iter_mut().filter(|(id, _)| id.0 == key.spi.0) {
                 known.ends = key.ends;
                 known.end = known.end.max(end);
             }
@@ -155,12 +180,14 @@ impl Audit {
             .iter()
             .map(|datagram| sha256(&[datagram]))
             .collect();
-        let number = message.message_id;
-        let known = self.rekeys.insert((message.spi.0, number), digests.clone());
-        if known.is_some_and(|known| known != digests) {
+        let number = message.datagrams.first().map_or(0, |it| word(it, 20));
+        let known = self.rekeys.entry((message.spi.0, number)).or_default();
+        // A second restore of one snapshot repeats the reset message, whose IV depends on its content.
+        if !known.is_empty() && *known != digests && number != RESET_MESSAGE_ID {
             let how = format!("entry {index}: Message ID {number} was used before");
             return Err((Rule::MessageIdOnce, how));
         }
+        known.extend(digests);
         Ok(())
     }
 
@@ -180,9 +207,12 @@ impl Audit {
         }
     }
 
-    /// An administrator's eviction of a site was committed by the entry at `index`.
-    pub(super) fn evicted(&mut self, site: usize, index: usize) {
-        self.evicted.entry(site).or_insert(index);
+    /// Records that `site` is evicted after the entry at `index`. Returns whether it was not before.
+    pub(super) fn evicted(&mut self, site: usize, index: usize) -> bool {
+        let new = !self.is_evicted(site);
+        self.evicted.entry(site).or_insert((index, self.commits));
+        self.lost_evictions.remove(&site);
+        new
     }
 
     /// Whether the eviction of a site is committed.
@@ -191,10 +221,10 @@ impl Audit {
     }
 
     /// Whether a key came after the eviction of a site.
-    pub(super) fn is_newer(&self, site: usize, spi: u32) -> bool {
-        let (key, evicted) = (self.keys.get(&spi), self.evicted.get(&site));
-        key.zip(evicted)
-            .is_some_and(|(key, evicted)| key.introduced > *evicted)
+    pub(super) fn is_newer(&self, site: usize, association: &SecurityAssociation) -> bool {
+        let key = self.keys.get(&key_id(association));
+        key.zip(self.evicted.get(&site))
+            .is_some_and(|(key, (_, commit))| key.introduced > *commit)
     }
 
     /// A datagram of the control plane leaves a host.
@@ -245,17 +275,23 @@ impl Audit {
     }
 
     /// A sealed packet leaves a site.
-    pub(super) fn sealed(&mut self, packet: &[u8], now: Instant) -> Result<(), Broken> {
+    pub(super) fn sealed(
+        &mut self,
+        site: usize,
+        packet: &[u8],
+        now: Instant,
+    ) -> Result<(), Broken> {
         let spi = word(packet, 0);
+        let key = self.held.get(&(site, spi)).copied().unwrap_or_default();
         let iv = u64::from(word(packet, 8)) << 32 | u64::from(word(packet, 12));
         let digest = sha256(&[packet]);
-        if let Some(known) = self.packets.insert((spi, iv), digest)
+        if let Some(known) = self.packets.insert((key, iv), digest)
             && known != digest
         {
             let how = format!("SPI {spi:08x}: nonce {iv:016x} for two packets");
             return Err((Rule::NonceOnce, how));
         }
-        match self.keys.get(&spi) {
+        match self.keys.get(&key) {
             None => Err((
                 Rule::KeyCommitted,
                 format!("SPI {spi:08x} was never committed"),
@@ -277,18 +313,19 @@ impl Audit {
         plane: &DataPlane,
     ) -> Result<(), Broken> {
         for association in &plane.associations {
-            let spi = association.spi.0;
-            if !self.keys.contains_key(&spi) {
+            let key @ (spi, _) = key_id(association);
+            self.held.insert((site, spi), key);
+            if !self.keys.contains_key(&key) {
                 let how = format!("site {site} holds SPI {spi:08x}, which was never committed");
                 return Err((Rule::KeyCommitted, how));
             }
-            if self.is_newer(site, spi) {
+            if self.is_newer(site, association) {
                 let how =
                     format!("site {site} was evicted and holds SPI {spi:08x}, which is newer");
                 return Err((Rule::EvictedHoldsNothingNew, how));
             }
             for sender in &association.sender_ids {
-                let holder = *self.senders.entry((spi, sender.0)).or_insert((site, life));
+                let holder = *self.senders.entry((key, sender.0)).or_insert((site, life));
                 if holder != (site, life) {
                     let how = format!(
                         "Sender-ID {} under SPI {spi:08x}: life {life} of site {site}, and life {} of site {}",
@@ -302,13 +339,9 @@ impl Audit {
     }
 }
 
-/// The address of the member that a rekey puts out.
-pub(super) fn evicts(command: &Command, outcome: &Outcome) -> Option<IpAddr> {
-    let (Outcome::Rekeyed { .. }, Action::Rekey(rekey)) = (outcome, &command.action) else {
-        return None;
-    };
-    let mut excluded = rekey.rekey_sa.iter().flat_map(|sa| &sa.excluded);
-    excluded.next().map(|member| member.remote.ip())
+fn key_id(association: &SecurityAssociation) -> KeyId {
+    let bytes = association.key.key().first_chunk();
+    (association.spi.0, bytes.copied().unwrap_or_default())
 }
 
 fn word(packet: &[u8], at: usize) -> u32 {

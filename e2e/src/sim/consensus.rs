@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use keyserver_core::cooperation::in_every_majority;
 use keyserver_core::server::Role;
 use keyserver_core::state::command::CommandKey;
 
@@ -15,11 +16,26 @@ const LEASE: Duration = Duration::from_millis(1_500);
 /// Whether two key servers run and speak with each other both ways, for every pair.
 pub(super) type Links = Vec<Vec<bool>>;
 
+/// What the consensus asks a key server about.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Standing {
+    /// Whether it is a witness in an election.
+    pub(super) current: bool,
+    /// The term in which it believes to be the primary.
+    pub(super) primary_in: Option<u64>,
+    /// Whether it lets commands of secondaries into the log.
+    pub(super) accepts_commands: bool,
+    /// Entries that it has applied.
+    pub(super) applied: usize,
+}
+
 /// A command that is to be committed.
 struct Pending {
     due: Instant,
     proposer: usize,
     term: u64,
+    /// The term in which the proposer believed to be the primary.
+    primary_in: Option<u64>,
     key: CommandKey,
     octets: Vec<u8>,
     /// Whether the proposer is told when it fails.
@@ -35,6 +51,8 @@ pub(super) struct Copy {
     pub(super) known: usize,
     /// Whether it counts: not while its disk is new and it is catching up.
     pub(super) votes: bool,
+    /// Whether it has applied entries that restored key servers removed from the log.
+    pub(super) diverged: bool,
     /// When it learns more.
     learns: Option<Instant>,
 }
@@ -43,6 +61,10 @@ pub(super) struct Copy {
 pub(super) enum News {
     Role(usize, Role, u64),
     Failed(usize, CommandKey),
+    /// Restored key servers elected a leader that has only this many entries.
+    Truncated(usize),
+    /// This key server has heard from a leader whose log contradicts its own.
+    Diverged(usize),
 }
 
 /// The log, its copies, and who leads.
@@ -54,9 +76,12 @@ pub(super) struct Consensus {
     /// Whom each key server was told to lead; nobody where no quorum is reached.
     followed: Vec<Option<usize>>,
     pub(super) term: u64,
+    /// Whether enough witnesses took part in the last election.
+    pub(super) witnessed: bool,
     pub(super) elections: u64,
     pub(super) unknown: u64,
     links: Links,
+    standings: Vec<Standing>,
     pending: VecDeque<Pending>,
     election: Option<Instant>,
     news: Vec<(Instant, News)>,
@@ -92,6 +117,7 @@ impl Consensus {
         }
         for one in 0..self.copies.len() {
             let heard = self.leader.filter(|leader| self.links[*leader][one]);
+            let heard = heard.filter(|_| !self.copies[one].diverged);
             if heard == self.followed[one] {
                 continue;
             }
@@ -133,8 +159,8 @@ impl Consensus {
         self.news.push((at, News::Role(one, role, self.term)));
     }
 
-    fn elect(&mut self, now: Instant, chance: &mut Chance) {
-        // Whoever has the most among a majority has everything that was committed: two majorities share a member.
+    fn elect(&mut self, now: Instant, chance: &mut Chance) -> Option<News> {
+        // Whoever has the most among a majority has everything that was committed, unless disks were restored.
         let candidates: Vec<usize> = (0..self.copies.len())
             .filter(|one| {
                 let with = self.majority(*one);
@@ -143,7 +169,7 @@ impl Consensus {
             })
             .collect();
         if candidates.is_empty() {
-            return;
+            return None;
         }
         let leader = candidates[chance.below(candidates.len())];
         self.leader = Some(leader);
@@ -151,13 +177,34 @@ impl Consensus {
         self.elections += 1;
         let told = now + chance.millis(0, 400);
         self.tell(told, leader, Some(leader), Role::Primary);
+        let voters = self.majority(leader)?.into_iter();
+        let witnesses = voters.filter(|one| self.standings[*one].current);
+        self.witnessed = in_every_majority(witnesses.count(), self.copies.len());
+        let length = self.copies[leader].stored;
+        (length < self.log.len()).then(|| self.truncate(length))
+    }
+
+    /// Removes the committed entries that the new leader lacks.
+    fn truncate(&mut self, length: usize) -> News {
+        self.log.truncate(length);
+        for (copy, standing) in self.copies.iter_mut().zip(&self.standings) {
+            copy.stored = copy.stored.min(length);
+            copy.known = copy.known.min(length);
+            if standing.applied > length {
+                *copy = Copy {
+                    diverged: true,
+                    ..Copy::default()
+                };
+            }
+        }
+        News::Truncated(length)
     }
 
     /// Takes a command in. Whether it comes into the log shows later, if ever.
     pub(super) fn propose(
         &mut self,
         now: Instant,
-        proposer: usize,
+        (proposer, primary_in): (usize, Option<u64>),
         key: CommandKey,
         octets: Vec<u8>,
         chance: &mut Chance,
@@ -166,6 +213,7 @@ impl Consensus {
             due: now + chance.millis(1, 25),
             proposer,
             term: self.term,
+            primary_in,
             key,
             octets,
             told: chance.per_mille(700),
@@ -180,11 +228,17 @@ impl Consensus {
     }
 
     /// Does what is due; what key servers are to be told.
-    pub(super) fn advance(&mut self, now: Instant, links: Links, chance: &mut Chance) -> Vec<News> {
-        self.links = links;
+    pub(super) fn advance(
+        &mut self,
+        now: Instant,
+        links: Links,
+        standings: Vec<Standing>,
+        chance: &mut Chance,
+    ) -> Vec<News> {
+        (self.links, self.standings) = (links, standings);
         let mut told = Vec::new();
         if self.election.take_if(|due| *due <= now).is_some() && self.leader.is_none() {
-            self.elect(now, chance);
+            told.extend(self.elect(now, chance));
         }
         for pending in std::mem::take(&mut self.pending) {
             if pending.due > now {
@@ -199,7 +253,9 @@ impl Consensus {
                 let linked = self.leader.is_some_and(|leader| self.links[leader][one]);
                 let copy = &mut self.copies[one];
                 copy.learns = None;
-                if linked {
+                if linked && copy.diverged {
+                    told.push(News::Diverged(one));
+                } else if linked {
                     (copy.stored, copy.known, copy.votes) = (length, length, true);
                 }
             }
@@ -214,6 +270,15 @@ impl Consensus {
         let leads = self
             .leader
             .filter(|leader| self.links[*leader][pending.proposer] && pending.term == self.term);
+        let leads = leads.filter(|leader| match pending.primary_in {
+            Some(term) => term == self.term,
+            None => {
+                let standing = self.standings[*leader];
+                standing.accepts_commands
+                    && standing.primary_in == Some(self.term)
+                    && !self.copies[pending.proposer].diverged
+            }
+        });
         let majority = leads.and_then(|leader| self.majority(leader));
         let (Some(leader), Some(majority)) = (leads, majority) else {
             return pending
@@ -246,14 +311,11 @@ impl Consensus {
         self.copies[one] = Copy::default();
     }
 
-    /// A disk that holds only the first `length` entries is believed, and its key server leads: what came after is gone.
-    pub(super) fn roll_back(&mut self, one: usize, length: usize) {
-        self.log.truncate(length);
-        for copy in &mut self.copies {
-            copy.stored = copy.stored.min(length);
-            copy.known = copy.known.min(length);
-        }
-        self.leader = Some(one);
-        self.term += 1;
+    /// Puts a key server's log back to `copy`, from an earlier time.
+    pub(super) fn restore(&mut self, one: usize, copy: Copy) {
+        self.copies[one] = Copy {
+            learns: None,
+            ..copy
+        };
     }
 }

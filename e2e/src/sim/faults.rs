@@ -24,6 +24,13 @@ pub(super) enum Fault {
     Restart(usize),
     /// A key server's disk is lost, and it starts with an empty one.
     LoseDisk(usize),
+    /// The disks of all key servers are saved.
+    Backup,
+    /// This many key servers, counted from `first`, start from the last backup.
+    Restore {
+        first: usize,
+        count: usize,
+    },
     /// A key server stands still for a while, and does not know it.
     FreezeServer(usize, Duration),
     /// All key servers' machines stand still for a while, and their clocks with them, as virtual machines do that are saved.
@@ -44,11 +51,12 @@ pub(super) enum Fault {
     Evict(usize),
 }
 
-/// Kinds that a seed switches on or off, and three of them.
-const KINDS: usize = 11;
+/// Kinds that a seed switches on or off, and four of them.
+const KINDS: usize = 12;
 const CRASH: usize = 3;
 const DISK: usize = 4;
 const CLOCK: usize = 6;
+const RESTORE: usize = 10;
 /// Time between two faults, in milliseconds.
 const PAUSE_MS: (u64, u64) = (500, 9_000);
 /// How long a fault lasts, in milliseconds.
@@ -77,11 +85,12 @@ impl Schedule {
             if chance.per_mille(500) {
                 on[CRASH] = false;
                 on[DISK] = false;
+                on[RESTORE] = false;
             } else {
                 on[CLOCK] = false;
             }
         }
-        let mut coming = Vec::new();
+        let mut coming = vec![(from, Fault::Backup)];
         let mut at = from;
         loop {
             at += chance.millis(PAUSE_MS.0, PAUSE_MS.1);
@@ -171,6 +180,20 @@ fn add(
         7 => coming.push((at, Fault::RestartMember(site))),
         8 => coming.push((at, Fault::FreezeMember(site, over - at))),
         9 => coming.push((at, Fault::StandStill(over - at, chance.per_mille(500)))),
+        RESTORE => {
+            if chance.per_mille(400) {
+                coming.push((at, Fault::Backup));
+            }
+            let (first, count) = (server, [1, 2, servers][chance.below(3)].min(servers));
+            if count < servers && chance.per_mille(400) {
+                // The next key server is not there to tell the restored ones what they lack.
+                let next = (first + count) % servers;
+                let frozen = chance.millis(LASTING_MS.0, LASTING_MS.1);
+                coming.push((over, Fault::FreezeServer(next, frozen)));
+                coming.push((at + (over - at) / 2, Fault::Evict(site)));
+            }
+            coming.push((over, Fault::Restore { first, count }));
+        }
         _ if chance.per_mille(150) => coming.push((at, Fault::Evict(site))),
         _ => {
             let replace = chance.per_mille(300);

@@ -13,7 +13,7 @@ pub enum Plant {
     WireBeforeCommit,
     /// A key server that was deposed goes on alone, with a log of its own.
     TwoPrimaries,
-    /// A key server comes back with an old disk, is believed, and leads.
+    /// All key servers come back with old disks, and keep using the stored keys.
     RolledBackDisk,
     /// Members open before they have keys.
     OpenMember,
@@ -38,13 +38,7 @@ impl Plant {
             Self::RestoredMember => &[Rule::NonceOnce],
             Self::SharedSenderId => &[Rule::SenderIdOnce],
             Self::WireBeforeCommit | Self::TwoPrimaries => &[Rule::CommitBeforeWire],
-            Self::RolledBackDisk => &[
-                Rule::SenderIdOnce,
-                Rule::MessageIdOnce,
-                Rule::CommitBeforeWire,
-                Rule::KeyCommitted,
-                Rule::OneOutcome,
-            ],
+            Self::RolledBackDisk => &[Rule::SenderIdOnce, Rule::MessageIdOnce],
             Self::OpenMember | Self::WideDeny => &[Rule::NothingInClear],
             Self::StoppedClock => &[Rule::KeyInItsTime],
             Self::DeafMember => &[Rule::Converges],

@@ -10,11 +10,12 @@ use gikev2::{Entropy, Secret};
 use keyserver_core::log_time::LogTime;
 use keyserver_core::outcome::Outcome;
 use keyserver_core::secret::SecretBytes;
-use keyserver_core::server::{Config, KeyServer, Role};
+use keyserver_core::server::{Config, Eviction, KeyServer, Role};
 use keyserver_core::state::State;
 use keyserver_core::state::command::Command;
 use runtime::standstill::Clocks;
 
+use super::consensus::Standing;
 use super::policy::GROUP;
 
 /// 2026-07-01 00:00 UTC.
@@ -38,6 +39,15 @@ pub(super) fn address(server: usize) -> SocketAddr {
     SocketAddr::from(([172, 20, u8::try_from(server).unwrap_or(u8::MAX), 2], 848))
 }
 
+/// What a key server stores besides its log.
+#[derive(Clone, Default)]
+pub(super) struct Disk {
+    /// The last snapshot, and how many entries it holds.
+    snapshot: (usize, Vec<u8>),
+    /// Evictions that it knew when it discarded its log.
+    evictions: Vec<Eviction>,
+}
+
 /// A machine with a key server.
 pub(super) struct Server {
     number: usize,
@@ -46,8 +56,9 @@ pub(super) struct Server {
     /// Frozen until then: it neither hears nor acts.
     pub(super) frozen_until: Option<Instant>,
     pub(super) applied: usize,
-    /// The last snapshot on disk, and how many entries it holds.
-    snapshot: (usize, Vec<u8>),
+    pub(super) disk: Disk,
+    /// The term that it last heard of.
+    term: u64,
     /// Milliseconds its wall clock is ahead.
     pub(super) clock_ahead: u64,
     /// When its machine stood still, and for how long: its clocks went on from where they stood.
@@ -65,7 +76,8 @@ impl Server {
             up: true,
             frozen_until: None,
             applied: 0,
-            snapshot: (0, Vec::new()),
+            disk: Disk::default(),
+            term: 0,
             clock_ahead: 0,
             pauses: Vec::new(),
             clocks: None,
@@ -117,7 +129,7 @@ impl Server {
     }
 
     /// Has its key server look at its clocks.
-    pub(super) fn look_at_clocks(&mut self, now: Instant) {
+    pub(super) fn look_at_clocks(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         let runs_for = self.runs_for(now);
         let clocks = Clocks {
             monotonic: self.shows(now),
@@ -126,7 +138,8 @@ impl Server {
         };
         let stood = clocks.stood_since(&self.clocks.unwrap_or(clocks));
         self.clocks = Some(clocks);
-        self.core.handle_standstill(stood);
+        self.core
+            .handle_standstill(clocks.monotonic, stood, entropy);
     }
 
     fn runs_for(&self, now: Instant) -> Duration {
@@ -145,7 +158,17 @@ impl Server {
 
     /// Tells its key server what it is.
     pub(super) fn tell(&mut self, now: Instant, role: Role, term: u64, entropy: &mut dyn Entropy) {
+        self.term = term;
         self.core.handle_role(self.shows(now), role, term, entropy);
+    }
+
+    pub(super) fn standing(&self) -> Standing {
+        Standing {
+            current: self.core.is_current(),
+            primary_in: (*self.core.role() == Role::Primary).then_some(self.term),
+            accepts_commands: self.core.accepts_commands(),
+            applied: self.applied,
+        }
     }
 
     /// Applies the next entry.
@@ -158,24 +181,23 @@ impl Server {
         self.applied += 1;
         let index = u64::try_from(self.applied).unwrap_or(u64::MAX);
         let now = self.shows(now);
-        self.core.handle_committed(now, index, command, entropy)
+        let outcome = self.core.handle_committed(now, index, command, entropy);
+        if !self.core.is_restoring_evictions() {
+            self.disk.evictions.clear();
+        }
+        outcome
     }
 
     pub(super) fn save(&mut self) {
         if let Ok(octets) = self.core.snapshot() {
-            self.snapshot = (self.applied, octets);
+            self.disk.snapshot = (self.applied, octets);
         }
-    }
-
-    /// Entries in the last snapshot.
-    pub(super) fn saved(&self) -> usize {
-        self.snapshot.0
     }
 
     /// Starts again with what its disk holds; entries after the snapshot are applied once more.
     pub(super) fn restart(&mut self, now: Instant, entropy: &mut dyn Entropy) {
         self.go_on(now);
-        let (applied, octets) = &self.snapshot;
+        let (applied, octets) = &self.disk.snapshot;
         let state = match octets.as_slice() {
             [] => State::new(),
             octets => State::decode(octets).expect("a snapshot can be read"),
@@ -183,13 +205,17 @@ impl Server {
         self.applied = *applied;
         let (now, unix_ms) = (self.shows(now), self.unix_ms(now));
         self.core = key_server(self.number, state, now, unix_ms, entropy);
+        self.core.restore_evictions(self.disk.evictions.clone());
+        self.clocks = None;
         self.up = true;
     }
 
-    /// Starts with an empty disk.
-    pub(super) fn lose_disk(&mut self, now: Instant, entropy: &mut dyn Entropy) {
-        self.snapshot = (0, Vec::new());
-        self.restart(now, entropy);
+    /// Removes everything from its disk except the evictions that it knows.
+    pub(super) fn discard_log(&mut self) {
+        self.disk = Disk {
+            evictions: self.core.evictions(),
+            ..Disk::default()
+        };
     }
 
     /// The moment at which replicated time is `time`, counted from the command just applied.

@@ -5,6 +5,7 @@ mod event;
 mod outage;
 mod outputs;
 mod planting;
+mod restore;
 mod traffic;
 mod trouble;
 
@@ -21,7 +22,7 @@ use keyserver_core::server::{AdminRequest, Role};
 
 use super::audit::{Audit, Broken, Rule, Violation};
 use super::chance::Chance;
-use super::consensus::{Consensus, Links, News};
+use super::consensus::{Consensus, Links};
 use super::faults::{Fault, Schedule};
 use super::network::{Flight, Host, Load, Network, Weather};
 use super::plant::Plant;
@@ -68,6 +69,7 @@ pub(super) struct World {
     sites: Vec<Site>,
     network: Network,
     schedule: Schedule,
+    backup: restore::Backup,
     audit: Audit,
     seen: Seen,
     /// Time between two packets of a member.
@@ -136,6 +138,7 @@ impl World {
             listener: None,
             trace: [0; 32],
             schedule: Schedule::default(),
+            backup: Vec::new(),
             seed,
             plant,
             start,
@@ -249,16 +252,20 @@ impl World {
         let Some(leader) = self.acting_leader() else {
             return Some("nobody leads".to_owned());
         };
+        if let Some(site) = self.audit.lost_evictions.first() {
+            return Some(format!("the eviction of site {site} is lost"));
+        }
         let status = self.servers[leader].group_status(self.now);
         // Key servers that stood still hear from members what the time is, with the next rekey at the latest.
         let mut times = status.as_ref().map(|status| status.pseudotime_ms);
         let mut common = None;
-        let staged: BTreeSet<u32> = status
-            .iter()
-            .flat_map(|status| &status.traffic_keys)
-            .filter(|key| key.state == TrafficKeyState::Staged)
-            .filter_map(|key| u32::from_str_radix(&key.spi, 16).ok())
-            .collect();
+        let keys = || status.iter().flat_map(|status| &status.traffic_keys);
+        let spis = |staged: bool| -> BTreeSet<u32> {
+            let keys = keys().filter(|key| (key.state == TrafficKeyState::Staged) == staged);
+            keys.filter_map(|key| u32::from_str_radix(&key.spi, 16).ok())
+                .collect()
+        };
+        let (staged, begun) = (spis(true), spis(false));
         for (number, site) in self.sites.iter().enumerate() {
             if self.evicted.contains(&number) {
                 continue;
@@ -269,6 +276,10 @@ impl World {
             };
             if *common.get_or_insert(spi) != spi {
                 return amiss("sends under another SPI than others");
+            }
+            // After a reset, members use their old keys until the new ones activate.
+            if !begun.contains(&spi) {
+                return amiss("sends with a key that the key servers do not use");
             }
             // Whoever missed a rekey registers again before it is needed; until then it holds less than others.
             if !staged.is_subset(&site.spis().collect()) {
@@ -342,7 +353,8 @@ impl World {
         }
         self.plant()?;
         let links = self.links();
-        for news in self.consensus.advance(self.now, links, &mut self.chance) {
+        let standings = self.servers.iter().map(Server::standing).collect();
+        for news in (self.consensus).advance(self.now, links, standings, &mut self.chance) {
             self.tell(news);
         }
         while let Some(flight) = self.network.arrival(self.now) {
@@ -367,8 +379,9 @@ impl World {
         if self.next_look <= self.now {
             self.next_look = self.now + LOOK;
             for server in self.servers.iter_mut().filter(|it| it.acts(self.now)) {
-                server.look_at_clocks(self.now);
+                server.look_at_clocks(self.now, &mut self.entropy);
             }
+            self.repeat_unknown_evictions();
             for site in self.sites.iter_mut().filter(|site| site.hears(self.now)) {
                 let (refused, accepted) = site.arrived;
                 let now = site.clock.shows(self.now);
@@ -392,24 +405,6 @@ impl World {
     fn say(&mut self, what: impl FnOnce() -> String) {
         if let Some(listener) = &mut self.listener {
             listener(self.now - self.start, &what());
-        }
-    }
-
-    fn tell(&mut self, news: News) {
-        match news {
-            News::Role(number, role, term) => {
-                // A machine that stands still is told when it goes on; by then there is other news.
-                if self.servers[number].acts(self.now) && self.alone != Some(number) {
-                    self.say(|| format!("ks-{number} becomes {role:?} of term {term}"));
-                    self.note("role", format!("{number} {role:?}").as_bytes());
-                    self.servers[number].tell(self.now, role, term, &mut self.entropy);
-                }
-            }
-            News::Failed(number, key) => {
-                let now = self.servers[number].shows(self.now);
-                let core = &mut self.servers[number].core;
-                core.handle_proposal_failed(now, &key);
-            }
         }
     }
 }

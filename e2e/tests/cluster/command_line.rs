@@ -6,10 +6,11 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, ClusterWatch, Namespace, group, member_pod};
+use e2e::cluster::{Cluster, ClusterWatch, Namespace, group, member_pod, pod_process};
 use serde_json::Value;
 
 use crate::NODES;
+use crate::disruption::signal;
 
 const LIMIT: Duration = Duration::from_secs(400);
 const EVICTED: &str = "FQDN:right.e2e-command-line.member.getvpn";
@@ -271,6 +272,19 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
     watch.protect(addresses.iter().copied());
     let to = addresses[1].to_string();
     let plugin = Plugin::new(&space);
+    // Stops the key server, and returns its process and the path of its store.
+    let stopped = || {
+        let pod = space.json(&["pod", "wan-ks-0"]).expect("the pod");
+        let pid = pod_process(&pod, Some("keyserver")).expect("its process");
+        signal(pid, "-STOP");
+        (
+            pid,
+            format!("/proc/{pid}/root/var/lib/getvpn/keyserver.redb"),
+        )
+    };
+    let (pid, store) = stopped();
+    let snapshot = std::fs::read(store).expect("the store");
+    signal(pid, "-CONT");
     // It may be away, and stays out when it comes.
     plugin.succeeds(&["evict", "wan", GONE]);
     let remembered = |formation: &str| {
@@ -285,6 +299,16 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
         .expect("a status")
     };
     let formation = remembered("");
+    let (pid, store) = stopped();
+    std::fs::write(store, snapshot).expect("restored");
+    signal(pid, "-9");
+    Cluster::wait_for("the operator to repeat the eviction", LIMIT, || {
+        let restarts =
+            &space.json(&["pod", "wan-ks-0"])?["status"]["containerStatuses"][0]["restartCount"];
+        let (_, listed, _) = plugin.run(&["members", "wan", "--evicted"], None);
+        Ok((*restarts == 1 && listed.contains(GONE)).then_some(()))
+    })
+    .expect("evicted again");
     let ping = |count: &str| {
         let command = ["ping", "-c", count, "-W", "1", &to];
         cluster.exec(&space.name, "one", "main", &command)

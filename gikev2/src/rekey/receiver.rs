@@ -216,7 +216,28 @@ impl Receiver {
     /// it for. `None` when the key servers would not know who asks.
     pub fn ask_pseudotime(&self, nonce: u64, estimate_ms: u64) -> Option<Vec<u8>> {
         let (registration_id, key) = self.acknowledgement.as_ref()?;
-        time::ask(self.current()?, *registration_id, nonce, estimate_ms, key).ok()
+        time::ask(
+            self.sas.last()?.spi,
+            *registration_id,
+            nonce,
+            estimate_ms,
+            key,
+        )
+        .ok()
+    }
+
+    /// Builds a registration check, without non-ESP marker; `nonce` is random. Returns `None` without a Rekey SA, and for
+    /// third-party key servers.
+    pub fn check_registration(&self, nonce: u64) -> Option<Vec<u8>> {
+        let (registration_id, key) = self.acknowledgement.as_ref()?;
+        let sa = self.in_force()?;
+        time::check(sa.spi, sa.next_message_id?, *registration_id, nonce, key).ok()
+    }
+
+    /// Parses `message` (without non-ESP marker) as the response to the registration check with `nonce`.
+    pub fn read_check_response(&self, nonce: u64, message: &[u8]) -> Option<time::CheckResponse> {
+        let (registration_id, key) = self.acknowledgement.as_ref()?;
+        time::read_check_response(message, *registration_id, nonce, key)
     }
 
     /// The pseudotime in milliseconds, when `message` (without non-ESP marker) is the answer to the question with `nonce`.

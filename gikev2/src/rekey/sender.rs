@@ -3,8 +3,13 @@
 //! The same input gives the same octets with Ed25519; RSA-PSS draws a salt. A key server therefore builds once,
 //! commits the octets and sends exactly those, however often and from wherever: one Message ID of a Rekey SA never
 //! has two contents, and its IV (Message ID ‖ fragment number) is never used for two plaintexts.
+//!
+//! The reset message ([`RESET_MESSAGE_ID`]) is the exception: key servers that are restored twice from one snapshot build it
+//! twice, possibly with different signatures. Its IV is therefore derived from its plaintext.
 
+use super::RESET_MESSAGE_ID;
 use crate::Secret;
+use crate::crypto::digest::sha256;
 use crate::crypto::signature::Signer;
 use crate::exchange::download;
 use crate::exchange::encrypted::authenticated_octets;
@@ -98,12 +103,22 @@ pub fn build(
     };
     let mut chain = Chain::write(&payloads(message, keys, signer)?)?;
     sign(&header, &mut chain, signer)?;
-    let first_iv = u64::from(message.message_id) << 32;
-    let iv = |fragment: u16| (first_iv | u64::from(fragment)).to_be_bytes();
+    let first_iv = match message.message_id {
+        RESET_MESSAGE_ID => synthetic_iv(&chain.octets),
+        message_id => u64::from(message_id) << 32,
+    };
+    let iv = |fragment: u16| (first_iv ^ u64::from(fragment)).to_be_bytes();
     let datagrams = protect::seal(&header, keys.encryption(), iv, &chain, fragment_size)?;
     let longest = datagrams.iter().map(Vec::len).max().unwrap_or(0);
     at_most("datagram without fragments", LONGEST_DATAGRAM, longest)?;
     Ok(datagrams)
+}
+
+/// Derives an IV from `plaintext`. Its two highest bits are set, which keeps it apart from the IVs of ordinary messages: a key
+/// server replaces a Rekey SA at Message ID 2^31.
+fn synthetic_iv(plaintext: &[u8]) -> u64 {
+    let digest = sha256(&[plaintext]);
+    u64::from_be_bytes(std::array::from_fn(|index| digest[index])) | 0b11 << 62
 }
 
 /// GSA, KD, D, N and an AUTH with a signature of zeros.

@@ -8,6 +8,11 @@
 //! registration's identifier, a random number that the answer repeats, the pseudotime in milliseconds, and a MAC with the
 //! acknowledgement key of the registration. A question says what the member takes the pseudotime for, zero when it does not
 //! say: a key server whose machine stood still learns of that by members that are ahead.
+//!
+//! The same exchange is the registration check. Its header carries the member's next expected Message ID plus one, where a
+//! request for the time carries zero. A key server that does not know the registration, or knows that the member missed a
+//! rekey, responds with [`Question::register_again`]. It may have no key for the member, so that response is not
+//! authenticated. Only a host that saw the random number can forge it, and all it causes is a registration.
 
 use crate::Secret;
 use crate::wire::{ExchangeType, Flags, NotifyType, RekeySpi, WriteError};
@@ -27,6 +32,20 @@ const ANSWER: Kind = Kind {
     flags: Flags::RESPONSE,
     ..QUESTION
 };
+
+/// The key of the response that is not authenticated.
+fn public_key() -> Secret {
+    Secret::new(vec![0; 32])
+}
+
+/// A key server's response to a registration check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CheckResponse {
+    /// The key server knows the registration, and the member has every rekey.
+    Registered,
+    /// The member should register again. This response is not authenticated.
+    RegisterAgain,
+}
 
 /// A question as received. It proves nothing before [`Question::verify`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,6 +71,33 @@ pub(super) fn ask(
     proven::build(QUESTION, spi, 0, &content, key)
 }
 
+/// Builds a registration check, without non-ESP marker, for a member that expects `next_message_id` on the Rekey SA `spi`.
+pub(super) fn check(
+    spi: RekeySpi,
+    next_message_id: u32,
+    registration_id: u64,
+    nonce: u64,
+    key: &Secret,
+) -> Result<Vec<u8>, WriteError> {
+    let content = content(registration_id, nonce, 0);
+    let marked = next_message_id.saturating_add(1);
+    proven::build(QUESTION, spi, marked, &content, key)
+}
+
+/// Parses the response to the registration check with `nonce`. Returns `None` for any other message.
+pub(super) fn read_check_response(
+    message: &[u8],
+    registration_id: u64,
+    nonce: u64,
+    key: &Secret,
+) -> Option<CheckResponse> {
+    match read_answer(message, registration_id, nonce, key) {
+        Some(_) => Some(CheckResponse::Registered),
+        None => read_answer(message, registration_id, nonce, &public_key())
+            .map(|_| CheckResponse::RegisterAgain),
+    }
+}
+
 /// Reads a question (without non-ESP marker).
 ///
 /// # Errors
@@ -73,6 +119,21 @@ impl Question {
     #[must_use]
     pub fn verify(&self, key: &Secret) -> bool {
         self.message.verify(key)
+    }
+
+    /// Returns the member's Rekey SA and the next Message ID that it expects, if this is a registration check.
+    #[must_use]
+    pub fn rekey_position(&self) -> Option<(RekeySpi, u32)> {
+        Some((self.message.spi, self.message.message_id.checked_sub(1)?))
+    }
+
+    /// Builds [`CheckResponse::RegisterAgain`], without non-ESP marker.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::answer`].
+    pub fn register_again(&self) -> Result<Vec<u8>, WriteError> {
+        self.answer(0, &public_key())
     }
 
     /// The answer, without non-ESP marker: it is `pseudotime_ms` now.
@@ -136,6 +197,24 @@ mod tests {
         assert_eq!(read_answer(&answer, 77, 5, &other), None);
         assert_eq!(read_answer(&asked, 77, 5, &key), None, "a question is none");
         assert!(parse(&answer).is_err());
+    }
+
+    #[test]
+    fn an_unauthenticated_response_can_only_request_a_registration() {
+        let key = Secret::new(vec![1; 32]);
+        let request = check(SPI, 0, 77, 5, &key).expect("a message");
+        let question = parse(&request).expect("a question");
+        assert_eq!(question.rekey_position(), Some((SPI, 0)));
+        let known = question.answer(9, &key).expect("a message");
+        let unknown = question.register_again().expect("a message");
+        assert_eq!(unknown.len(), request.len(), "no amplification");
+        let read = |message: &[u8], nonce| read_check_response(message, 77, nonce, &key);
+        assert_eq!(read(&known, 5), Some(CheckResponse::Registered));
+        assert_eq!(read(&unknown, 5), Some(CheckResponse::RegisterAgain));
+        assert_eq!(read(&unknown, 6), None, "it must repeat the random number");
+        assert_eq!(read_answer(&unknown, 77, 5, &key), None, "it sets no time");
+        let time = ask(SPI, 77, 5, 0, &key).expect("a message");
+        assert_eq!(parse(&time).expect("a question").rekey_position(), None);
     }
 
     #[test]

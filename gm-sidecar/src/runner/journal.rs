@@ -19,6 +19,7 @@ pub(super) struct Journal {
     attempts: BTreeMap<u32, (Instant, RegistrationReason)>,
     /// Lines about refused rekeys, by group and label: anybody can send one, and a flood hides none with another label.
     refusals: BTreeMap<(u32, &'static str), Seldom>,
+    send_failures: Seldom,
 }
 
 impl Journal {
@@ -36,6 +37,14 @@ impl Journal {
         };
         self.trace(now, event);
         tell_of(event, left_out);
+    }
+
+    /// Counts a datagram that could not be sent, and logs one per second at most.
+    pub(super) fn send_failed(&self, now: Instant, remote: SocketAddr, error: &std::io::Error) {
+        match self.send_failures.admit(now) {
+            Some(left_out) => tell!(&messages::SEND_FAILED, %remote, %error, left_out),
+            None => messages::SEND_FAILED.count(),
+        }
     }
 
     fn trace(&mut self, now: Instant, event: &MemberEvent) {
@@ -139,6 +148,7 @@ fn tell_of(event: &MemberEvent, left_out: u64) {
         MemberEventKind::RegistrationFailed { key_server, cause } => {
             tell!(message, group, %key_server, cause);
         }
+        MemberEventKind::RegistrationLost { key_server } => tell!(message, group, %key_server),
         MemberEventKind::Waiting { wait } => {
             tell!(message, group, wait_seconds = wait.as_secs_f64());
         }

@@ -39,6 +39,10 @@ pub enum AuditEvent {
         /// For how long, at least.
         stood: Duration,
     },
+    /// All keys of a group were replaced, because the stored state may have come from an old snapshot.
+    KeysReset { group: String },
+    /// This key server evicts an identity again, because the other key servers lost the eviction.
+    EvictionRepeated { group: String, identity: String },
     /// A member counts a later time than this key server, which is therefore told to all by a rekey.
     MemberAhead {
         group: String,

@@ -61,6 +61,11 @@ pub fn successor(views: &[View], own: u64) -> Option<u64> {
         .map(|view| view.node)
 }
 
+/// Returns whether every majority of `voters` contains at least one of `witnesses` among them.
+pub const fn in_every_majority(witnesses: usize, voters: usize) -> bool {
+    witnesses * 2 >= voters
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

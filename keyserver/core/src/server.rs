@@ -16,8 +16,10 @@ mod deliveries;
 mod gdoi;
 mod holding;
 mod ike;
+mod lost_evictions;
 mod pace;
 mod proposals;
+mod reset;
 mod role;
 mod status;
 mod time;
@@ -31,6 +33,7 @@ use gikev2::responder::Responder;
 use gikev2::{Entropy, Transmit};
 
 pub use self::admin::{AdminAnswer, AdminError, AdminRequest, AdminTicket};
+pub use self::lost_evictions::Eviction;
 pub use self::proposals::Proposal;
 pub use self::role::Role;
 
@@ -40,7 +43,9 @@ use self::certificates::CertificateEnds;
 use self::changes::GroupWork;
 use self::gdoi::Gdoi;
 use self::ike::Registrations;
+use self::lost_evictions::LostEvictions;
 use self::proposals::Proposals;
+use self::reset::Reset;
 use self::time::{Doubts, UnixClock};
 use self::without_quorum::Emergency;
 use crate::audit::AuditEvent;
@@ -51,7 +56,8 @@ use crate::state::State;
 pub struct Config {
     /// Its name, unique among the cooperative key servers.
     pub name: String,
-    /// Its own addresses; rekeys leave from the first of the receiver's family.
+    /// Its own addresses. A rekey leaves from the one that the member registered at, or else from the first of the member's
+    /// family. An unspecified address leaves the choice to the routing table.
     pub addresses: Vec<IpAddr>,
     /// UDP port of G-IKEv2, usually 848.
     pub port: u16,
@@ -73,6 +79,10 @@ pub struct KeyServer {
     doubts: Doubts,
     role: Role,
     term: u64,
+    /// See [`Self::is_current`].
+    current: bool,
+    reset: Option<Reset>,
+    lost_evictions: LostEvictions,
     applied_index: u64,
     /// Through which position every other key server in contact is known to hold the log.
     replicated: u64,
@@ -126,6 +136,9 @@ impl KeyServer {
             state,
             role: Role::NoQuorum,
             term: 0,
+            current: false,
+            reset: None,
+            lost_evictions: LostEvictions::default(),
             applied_index: 0,
             replicated: 0,
             applied_at: now,
@@ -229,6 +242,7 @@ impl KeyServer {
             self.next_delivery().map(|due| (due, "delivery")),
             self.emergency.poll_timeout().map(|due| (due, "quorum")),
             certificates.map(|due| (due, "certificates")),
+            (self.reset.as_ref()).and_then(|reset| Some((reset.retry_at?, "reset"))),
             tick,
         ]
         .into_iter()
@@ -238,11 +252,19 @@ impl KeyServer {
 
     /// Everything that may have become possible.
     fn advance(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        self.confirm_state(now, entropy);
         if !self.has_primary() {
             return;
         }
-        let groups = self.agenda.take(now, &self.state);
+        if self.role == Role::Primary {
+            self.continue_reset(now, entropy);
+        }
+        let mut groups = self.agenda.take(now, &self.state);
+        if self.reset.is_some() {
+            groups.clear();
+        }
         self.prepare_for_lost_quorum(now, &groups, entropy);
+        self.repeat_lost_evictions(now, entropy);
         if self.role != Role::Primary {
             return;
         }

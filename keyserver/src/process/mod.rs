@@ -13,7 +13,9 @@ use openraft::async_runtime::WatchReceiver;
 use runtime::exit;
 use runtime::health::Health;
 use runtime::shutdown::{Shutdown, Trigger};
+use runtime::tell;
 use runtime::tls::TlsError;
+use runtime::vm_generation::VmGeneration;
 use runtime::watched::Watched;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -23,6 +25,7 @@ use self::credentials::{Credentials, Dates, Renewals, Sources};
 use crate::admin::{self, AdminError};
 use crate::config::{Config, ConfigError, Environment};
 use crate::ike::IkeError;
+use crate::messages;
 use crate::metrics::Metrics;
 use crate::raft::{Consensus, ConsensusError, Settings};
 use crate::runner::{Links, Runner, RunnerApplication, RunnerHandle};
@@ -86,8 +89,19 @@ impl ProcessError {
     }
 }
 
-/// Runs the key server of the configuration at `path` until a signal or a failure ends it.
-pub async fn run(path: &Path) -> Result<(), ProcessError> {
+/// Why the key server stopped without a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stop {
+    Signal,
+    /// Its log diverged and was discarded. The program must start again.
+    Diverged,
+    /// Its memory comes from a snapshot. The program must start again.
+    MachineRestored,
+}
+
+/// Runs the key server of the configuration at `path` until it has to stop or fails.
+pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
+    let mut generation = VmGeneration::watch();
     let environment = Environment::of_process();
     let watched = Watched::new(vec![path.to_owned()]);
     let config = Config::load(path, &environment)?;
@@ -127,11 +141,11 @@ pub async fn run(path: &Path) -> Result<(), ProcessError> {
     )?;
     let admin_listener = admin::bind(config.admin.listen).await?;
 
-    let (application, committed) = RunnerApplication::channel();
     let (questions, asked) = RunnerHandle::channel();
     let (links, linked) = tokio::sync::oneshot::channel();
     let (ike, renewed) = tokio::sync::mpsc::channel(1);
     let runner = Runner::new(&config, credentials.ike, sockets, metrics.clone());
+    let (application, committed) = RunnerApplication::channel(&runner);
     let signing_keys = runner.signing_keys();
     let mut running = tokio::spawn(runner.run(committed, asked, renewed, linked));
 
@@ -164,7 +178,7 @@ pub async fn run(path: &Path) -> Result<(), ProcessError> {
         admin::ENDPOINT,
         admin_listener,
         admin_tls,
-        admin::router(questions, config.admin.access.clone()),
+        admin::router(questions.clone(), config.admin.access.clone()),
         shutdown.clone(),
     ));
     let Links { role, waiting, .. } = &consensus.links;
@@ -184,9 +198,18 @@ pub async fn run(path: &Path) -> Result<(), ProcessError> {
     // Not once there is a primary: the other key servers may be started after this one.
     runtime::notify::serving(&health);
 
+    let store = consensus.links.store.clone();
+    let mut diverged = consensus.links.diverged.subscribe();
     let ended = tokio::select! {
         biased;
-        result = until_failure(failure, &consensus, shutdown) => result,
+        () = generation.changed() => {
+            // Nothing more may be sent, and leadership must not be transferred as if the state were current.
+            running.abort();
+            tell!(&messages::MACHINE_RESTORED);
+            return Ok(Stop::MachineRestored);
+        }
+        result = until_failure(failure, &consensus, shutdown) => result.map(|()| Stop::Signal),
+        _ = diverged.changed() => Ok(Stop::Diverged),
         result = &mut running => Err(ProcessError::Runner(match result {
             Ok(()) => "without a reason".to_owned(),
             Err(error) => error.to_string(),
@@ -195,8 +218,19 @@ pub async fn run(path: &Path) -> Result<(), ProcessError> {
     if let Err(error) = &ended {
         health.fail(error.to_string());
     }
+    let evictions = match ended {
+        Ok(Stop::Diverged) => {
+            let evictions = questions.ask(|runner, _| runner.core.evictions()).await;
+            Some(evictions.map_err(|error| ProcessError::Runner(error.message))?)
+        }
+        _ => None,
+    };
     stop(consensus, trigger, tasks).await;
     running.abort();
+    if let Some(evictions) = evictions {
+        tell!(&messages::LOG_DIVERGED, evictions = evictions.len());
+        store.discard_log(&evictions).await?;
+    }
     tracing::info!("key server stopped");
     ended
 }

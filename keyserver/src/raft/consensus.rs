@@ -12,6 +12,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
+use super::cold_start::control_elections;
 use super::foreign_peers::ForeignPeers;
 use super::join_requests::JoinRequests;
 use super::membership::MembershipManager;
@@ -21,6 +22,7 @@ use super::roster::Roster;
 use super::state_machine::{Application, StateMachine};
 use super::succession::watch_elections;
 use super::transport::{Heard, Network, Peers, Service, serve};
+use super::witnesses::Witnesses;
 use crate::raft::state_machine::Raft;
 use crate::raft_types::{KeyServerNode, NodeId, SigningKeys};
 use crate::storage::Store;
@@ -119,6 +121,10 @@ pub struct Links<A: Application> {
     pub foreign_peers: Arc<ForeignPeers>,
     /// What this key server waits for while there is no primary it works with.
     pub waiting: watch::Sender<Option<String>>,
+    /// Becomes true when a leader contradicts an entry that was committed here. This node must then discard its log.
+    pub diverged: watch::Sender<bool>,
+    pub(super) application: A,
+    pub(super) witnesses: Witnesses,
     pub(super) join_requests: Arc<JoinRequests>,
     pub(super) removals: mpsc::Sender<Removal>,
     pub(super) timing: Timing,
@@ -146,12 +152,17 @@ impl<A: Application> Consensus<A> {
             let cause = error.to_string();
             ConsensusError::Listen { address, cause }
         })?;
-        let config = configuration(&timing)?;
+        let cold = store.last_log_id().is_some();
+        let config = Config {
+            enable_elect: !cold,
+            ..configuration(&timing)?
+        };
         let peers = Peers::new(store.clone(), settings.client_tls, settings.renewed);
         let (hears, heard) = watch::channel(None);
         let node_id = store.node_id();
-        let network = Network::new(peers.clone(), node_id, heard.clone());
-        let machine = StateMachine::new(application, store.clone());
+        let witnesses = Witnesses::default();
+        let network = Network::new(peers.clone(), node_id, heard.clone(), witnesses.clone());
+        let machine = StateMachine::new(application.clone(), store.clone());
         let raft = Raft::new(node_id, Arc::new(config), network, store.clone(), machine)
             .await
             .map_err(|error| ConsensusError::Start(error.to_string()))?;
@@ -166,6 +177,9 @@ impl<A: Application> Consensus<A> {
             roster: settings.roster,
             foreign_peers: Arc::default(),
             waiting: watch::Sender::new(None),
+            diverged: watch::Sender::new(false),
+            application,
+            witnesses,
             join_requests: Arc::default(),
             removals,
             timing,
@@ -174,6 +188,9 @@ impl<A: Application> Consensus<A> {
         let lifetime = timing.connection_lifetime;
         let mut tasks = JoinSet::new();
         tasks.spawn(watch_role(links.clone(), roles));
+        if cold {
+            tasks.spawn(control_elections(links.clone()));
+        }
         tasks.spawn(watch_elections(links.clone()));
         tasks.spawn(serve(listener, settings.server_tls, service, lifetime));
         tasks.spawn(MembershipManager::new(links.clone(), settings.signing_keys, asked).run());
@@ -223,8 +240,8 @@ fn configuration(timing: &Timing) -> Result<Config, ConsensusError> {
         enable_leader_restore: Some(false),
         // An old leader without a majority falls silent, so that a connected majority can elect.
         quorum_loss_probe_interval: Some(election_maximum.saturating_mul(2)),
-        // A log that went back is a lost volume, and that is another node.
-        allow_log_reversion: Some(false),
+        // A restored key server gets the missing entries again. Until then it is no witness.
+        allow_log_reversion: Some(true),
         ..Config::default()
     }
     .validate()
@@ -240,7 +257,6 @@ mod tests {
         let config = configuration(&Timing::default()).expect("the defaults are valid");
         assert_eq!(config.enable_pre_vote, Some(true));
         assert_eq!(config.enable_leader_restore, Some(false));
-        assert_eq!(config.allow_log_reversion, Some(false));
         assert!(config.quorum_loss_probe_interval >= Some(2 * config.election_timeout_max));
     }
 

@@ -1,5 +1,6 @@
 //! Consensus among the key servers: openraft, its network and its membership.
 
+mod cold_start;
 mod consensus;
 mod foreign_peers;
 mod formation;
@@ -14,6 +15,7 @@ mod roster;
 pub mod state_machine;
 mod succession;
 pub mod transport;
+mod witnesses;
 
 pub use consensus::{Consensus, ConsensusError, Links, Settings, Timing};
 pub use foreign_peers::{ForeignPeer, ForeignPeers};
@@ -22,3 +24,4 @@ pub use proposal::ProposeError;
 pub use removal::RemovalError;
 pub use role::Role;
 pub use roster::{InitialMember, Roster};
+pub use witnesses::Witnesses;

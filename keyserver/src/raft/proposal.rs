@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 
 use super::consensus::Links;
@@ -52,7 +53,7 @@ impl<A: Application> Links<A> {
     ) -> Option<Result<Applied, ProposeError>> {
         let unknown = |why: &str| Err(ProposalRefusal::Unknown(why.to_owned()));
         let result = if self.raft.is_leader() {
-            let written = tokio::time::timeout(left, self.write(command)).await;
+            let written = tokio::time::timeout(left, self.write_if_accepted(command)).await;
             written.unwrap_or_else(|_| unknown("no majority answered in time"))
         } else {
             let (leader, node) = self
@@ -77,8 +78,20 @@ impl<A: Application> Links<A> {
         }
     }
 
+    /// Proposes a command that a secondary made, once this node has finished becoming the primary.
+    pub(super) async fn write_if_accepted(
+        &self,
+        command: CommandOctets,
+    ) -> Result<Applied, ProposalRefusal> {
+        let term = self.raft.metrics().borrow_watched().current_term;
+        if !self.application.accepts_commands(term) {
+            return Err(ProposalRefusal::NotLeader);
+        }
+        self.write(command).await
+    }
+
     /// Proposes `command` at this node, and waits however long it takes.
-    pub(super) async fn write(&self, command: CommandOctets) -> Result<Applied, ProposalRefusal> {
+    pub(crate) async fn write(&self, command: CommandOctets) -> Result<Applied, ProposalRefusal> {
         match self.raft.client_write(command).await {
             Ok(written) => Ok(Applied {
                 index: written.log_id.index(),

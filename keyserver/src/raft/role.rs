@@ -28,6 +28,8 @@ pub enum Role {
         term: u64,
         /// Everything up to this log position was applied here when it became primary.
         index: u64,
+        /// Whether it is known to hold every committed entry, even if other key servers were restored from snapshots.
+        witnessed: bool,
     },
     /// Serves with what is committed.
     Replica {
@@ -53,15 +55,15 @@ impl fmt::Display for Role {
 pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Sender<Role>) {
     let (raft, lease) = (&links.raft, links.timing.election_maximum);
     let mut metrics = raft.metrics();
-    let mut confirmed: Option<(u64, u64)> = None;
+    let mut confirmed: Option<(u64, u64, bool)> = None;
+    let mut last_confirmed_term = None;
     let mut recovered = false;
     loop {
-        let (leads, term, acknowledged, running, empty) = {
+        let (leads, term, running, empty) = {
             let metrics = metrics.borrow_and_update();
             (
                 metrics.state.is_leader(),
                 metrics.current_term,
-                metrics.last_quorum_acked.as_ref().map(|at| at.elapsed()),
                 metrics.running_state.is_ok(),
                 metrics.last_log_index.is_none(),
             )
@@ -75,14 +77,26 @@ pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Se
             // Whoever joins is a replica first, however soon it was elected.
             let replica = Role::Replica { primary: None };
             roles.send_if_modified(|role| *role == Role::Joining && set(role, replica));
-            if confirmed.is_none_or(|(of, _)| of != term) {
-                confirmed = confirm(raft, lease).await.map(|index| (term, index));
+            if confirmed.is_none_or(|(of, ..)| of != term) {
+                confirmed = None;
+                if let Some(index) = confirm(raft, lease).await {
+                    let witnessed = match last_confirmed_term.replace(term) {
+                        Some(last) if last == term => links.is_followed_by_witnesses(term).await,
+                        _ => links.is_elected_by_witnesses(term).await,
+                    };
+                    confirmed = Some((term, index, witnessed));
+                }
             }
             // Proposals are refused by the consensus itself once the lease is over; this only decides
             // when to say so, and a busy host is not a lost majority.
-            let held = alone || acknowledged.is_some_and(|ago| ago < lease * 2);
+            let acknowledged = metrics.borrow_watched().last_quorum_acked;
+            let held = alone || acknowledged.is_some_and(|at| at.elapsed() < lease * 2);
             match confirmed {
-                Some((term, index)) if held => Role::Primary { term, index },
+                Some((term, index, witnessed)) if held => Role::Primary {
+                    term,
+                    index,
+                    witnessed,
+                },
                 _ => {
                     confirmed = None;
                     Role::Replica { primary: None }

@@ -44,6 +44,12 @@ pub trait Application: Clone + Send + Sync + 'static {
         command: &CommandOctets,
     ) -> impl Future<Output = Result<OutcomeOctets, ApplicationError>> + Send;
 
+    /// Returns whether the application has seen the state of a working primary since this process started.
+    fn is_current(&self) -> bool;
+
+    /// Returns whether the application is the primary of `term` and lets the commands of secondaries into the log.
+    fn accepts_commands(&self, term: u64) -> bool;
+
     /// The whole replicated state as of the last applied command.
     fn snapshot(&mut self)
     -> impl Future<Output = Result<SnapshotOctets, ApplicationError>> + Send;

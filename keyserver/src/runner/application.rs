@@ -4,25 +4,37 @@ use keyserver_core::error::CodecError;
 use keyserver_core::server::KeyServer;
 use keyserver_core::state::command::Command;
 use runtime::entropy;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
+use super::Runner;
 use crate::raft::state_machine::{Application, ApplicationError};
 use crate::raft_types::{CommandOctets, OutcomeOctets, SnapshotOctets};
 
 /// What the consensus hands over, in order. It runs in the runner's task.
 pub type Committed = Box<dyn FnOnce(&mut KeyServer) + Send>;
 
+/// What the consensus needs to know about the runner without waiting for it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Standing {
+    /// See [`KeyServer::is_current`].
+    pub(super) current: bool,
+    /// The term in which [`KeyServer::accepts_commands`] is true.
+    pub(super) accepting_term: Option<u64>,
+}
+
 /// Forwards everything to the runner and waits for its answer.
 #[derive(Clone)]
 pub struct RunnerApplication {
     sender: mpsc::Sender<Committed>,
+    standing: watch::Receiver<Standing>,
 }
 
 impl RunnerApplication {
     /// The consensus' end, and the runner's.
-    pub fn channel() -> (Self, mpsc::Receiver<Committed>) {
+    pub fn channel(runner: &Runner) -> (Self, mpsc::Receiver<Committed>) {
         let (sender, receiver) = mpsc::channel(256);
-        (Self { sender }, receiver)
+        let standing = runner.standing.subscribe();
+        (Self { sender, standing }, receiver)
     }
 
     async fn run<T: Send + 'static>(
@@ -52,6 +64,14 @@ impl Application for RunnerApplication {
         });
         let outcome = applied.await?.encode().unwrap_or_default();
         Ok(OutcomeOctets::new(outcome))
+    }
+
+    fn is_current(&self) -> bool {
+        self.standing.borrow().current
+    }
+
+    fn accepts_commands(&self, term: u64) -> bool {
+        self.standing.borrow().accepting_term == Some(term)
     }
 
     async fn snapshot(&mut self) -> Result<SnapshotOctets, ApplicationError> {

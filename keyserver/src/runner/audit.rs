@@ -113,6 +113,8 @@ impl AuditLog {
             AuditEvent::QuorumLost => tell!(message),
             AuditEvent::QuorumRestored { members } => tell!(message, members),
             AuditEvent::StoodStill { stood } => tell!(message, seconds = stood.as_secs()),
+            AuditEvent::KeysReset { group } => tell!(message, group),
+            AuditEvent::EvictionRepeated { group, identity } => tell!(message, group, identity),
             AuditEvent::MemberAhead {
                 group,
                 registration_id,
@@ -219,6 +221,15 @@ impl AuditLog {
                     self.metrics.count_rekey(result);
                 }
                 tell!(message, group, message_id, addressed, silent);
+                if own && silent > 0 {
+                    tell!(
+                        &messages::REKEY_UNCONFIRMED,
+                        group,
+                        message_id,
+                        addressed,
+                        silent
+                    );
+                }
                 self.delivered(now, (group, message_id), addressed, silent, result);
             }
             AuditEvent::PlanFailed { group, error } => {

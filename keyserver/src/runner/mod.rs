@@ -37,6 +37,7 @@ use crate::raft_types::{CommandOctets, SigningKeys};
 use crate::shared::publish;
 use crate::signing_key;
 use crate::udp::{Datagram, Sockets};
+use application::Standing;
 use audit::{AuditLog, SigningKeyWanted};
 use volume::Volume;
 
@@ -71,6 +72,11 @@ pub struct Runner {
     failed_proposals: Lane<CommandKey>,
     generated_keys: Lane<GeneratedKey>,
     signing_keys: watch::Sender<SigningKeys>,
+    standing: watch::Sender<Standing>,
+    /// The term in which this key server last became the primary.
+    primary_term: u64,
+    /// Whether the store holds evictions that this key server has yet to repeat.
+    has_saved_evictions: bool,
 }
 
 /// What comes back from a task of its own.
@@ -120,6 +126,9 @@ impl Runner {
             failed_proposals: Lane::new(),
             generated_keys: Lane::new(),
             signing_keys: watch::Sender::default(),
+            standing: watch::Sender::default(),
+            primary_term: 0,
+            has_saved_evictions: false,
         }
     }
 
@@ -152,6 +161,9 @@ impl Runner {
         };
         // What was restored from the disk happened before this process, which told and counted it then.
         while self.core.poll_audit().is_some() {}
+        let saved = links.store.saved_evictions();
+        self.has_saved_evictions = !saved.is_empty();
+        self.core.restore_evictions(saved.to_vec());
         self.take_role(&mut links);
         publish(&self.signing_keys, self.core.signing_keys());
         let mut observation = tokio::time::interval(OBSERVATION);
@@ -199,7 +211,15 @@ impl Runner {
         let role = links.role.borrow_and_update().clone();
         let (term, _) = status::progress(&links.raft);
         let role = match role {
-            Role::Primary { .. } => server::Role::Primary,
+            Role::Primary {
+                term, witnessed, ..
+            } => {
+                self.primary_term = term;
+                if !witnessed {
+                    self.core.start_reset();
+                }
+                server::Role::Primary
+            }
             Role::Replica {
                 primary: Some(primary),
             } => server::Role::Secondary {
@@ -220,8 +240,9 @@ impl Runner {
     /// Whether this machine stood still shows in its clocks.
     fn look_at_clocks(&mut self) {
         let clocks = Clocks::read();
+        let stood = clocks.stood_since(&self.clocks);
         self.core
-            .handle_standstill(clocks.stood_since(&self.clocks));
+            .handle_standstill(clocks.monotonic, stood, &mut entropy::fill);
         self.clocks = clocks;
     }
 
@@ -246,7 +267,20 @@ impl Runner {
 
     /// Sends, proposes and tells everything that is there.
     fn flush(&mut self, links: &Links) {
+        // A rekey that is due after a restored snapshot must not leave before the restore is noticed.
+        self.look_at_clocks();
         let now = runtime::clock::now();
+        let standing = Standing {
+            current: self.core.is_current(),
+            accepting_term: self.core.accepts_commands().then_some(self.primary_term),
+        };
+        publish(&self.standing, standing);
+        if self.has_saved_evictions && !self.core.is_restoring_evictions() {
+            self.has_saved_evictions = false;
+            let store = links.store.clone();
+            // A failed write stops the process through `Store::failure`.
+            tokio::spawn(async move { store.clear_saved_evictions().await });
+        }
         while let Some(proposal) = self.core.poll_proposal() {
             self.audit_log
                 .proposed(now, &proposal.command.action, &self.core);
@@ -281,9 +315,16 @@ impl Runner {
                 return;
             }
         };
+        let is_primary = *self.core.role() == server::Role::Primary;
         tokio::spawn(async move {
-            if let Err(error) = links.propose(octets, PROPOSAL_TIMEOUT).await {
-                tracing::debug!(%error, "a command was not committed");
+            let committed = if is_primary {
+                let written = tokio::time::timeout(PROPOSAL_TIMEOUT, links.write(octets)).await;
+                matches!(written, Ok(Ok(_)))
+            } else {
+                links.propose(octets, PROPOSAL_TIMEOUT).await.is_ok()
+            };
+            if !committed {
+                tracing::debug!("a command was not committed; retrying");
                 // The runner has ended otherwise, and with it the command.
                 let _ = failed.send(key);
             }

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use keyserver_core::server::Eviction;
 use redb::{Database, Durability, ReadableDatabase, ReadableTable};
 use zeroize::Zeroizing;
 
@@ -42,6 +43,8 @@ pub(super) enum Change {
         data: SnapshotOctets,
     },
     Identity(Identity),
+    /// Removes all entries, the snapshot and the positions that refer to them.
+    DiscardLog,
 }
 
 /// What the store held when it was opened.
@@ -51,6 +54,7 @@ pub(super) struct Recovered {
     pub(super) committed: Option<LogId>,
     pub(super) purged: Option<LogId>,
     pub(super) last: Option<LogId>,
+    pub(super) evictions: Vec<Eviction>,
 }
 
 /// An open, verified store file.
@@ -175,6 +179,12 @@ impl StoreFile {
                         let sealed = self.seal_record("snapshot", DATA.as_bytes(), data.as_slice());
                         snapshot.insert(DATA, sealed.as_slice())?;
                     }
+                    Change::DiscardLog => {
+                        log.retain(|_, _| false)?;
+                        state.remove(format::COMMITTED)?;
+                        state.remove(format::PURGED)?;
+                        transaction.open_table(SNAPSHOT)?.retain(|_, _| false)?;
+                    }
                     Change::Identity(identity) => {
                         let mut header = transaction.open_table(HEADER)?;
                         write_header(&mut header, identity, &self.sealing)?;
@@ -205,7 +215,10 @@ impl StoreFile {
             Ok(position.transpose().map_err(|error| self.corrupt(error))?)
         };
         let vote = record(format::VOTE)?.map(|octets| raft_layout::parse(&octets));
+        let evictions = record(format::EVICTIONS)?.map(|bytes| postcard::from_bytes(&bytes));
+        let evictions = evictions.transpose().map_err(|error| self.corrupt(error))?;
         let mut recovered = Recovered {
+            evictions: evictions.unwrap_or_default(),
             vote: vote.transpose().map_err(|error| self.corrupt(error))?,
             committed: position(format::COMMITTED)?,
             purged: position(format::PURGED)?,

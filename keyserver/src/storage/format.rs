@@ -24,6 +24,8 @@ pub(super) const SEALED: &str = "sealed";
 pub(super) const VOTE: &str = "vote";
 pub(super) const COMMITTED: &str = "committed";
 pub(super) const PURGED: &str = "purged";
+/// Evictions that the key server knew when it discarded its log. Releases that do not know this record ignore it.
+pub(super) const EVICTIONS: &str = "evictions";
 pub(super) const META: &str = "meta";
 pub(super) const DATA: &str = "data";
 

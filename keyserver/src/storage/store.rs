@@ -9,14 +9,16 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
+use keyserver_core::server::Eviction;
 use openraft::storage::IOFlushed;
 use runtime::lock;
 use tokio::sync::{oneshot, watch};
+use zeroize::Zeroizing;
 
 use super::database::{Change, Recovered, StoreFile};
 use super::error::StorageError;
 use super::fault::{corrupt, environment};
-use super::format::{Identity, PURGED, VOTE};
+use super::format::{EVICTIONS, Identity, PURGED, VOTE};
 use super::sealing::SealingKey;
 use super::writer::{self, Done, Operation};
 use crate::raft_layout;
@@ -37,6 +39,7 @@ struct Shared {
     queue: Option<Sender<Operation>>,
     thread: Option<JoinHandle<()>>,
     failure: watch::Receiver<Option<StorageError>>,
+    evictions: Vec<Eviction>,
 }
 
 /// What is known without reading the file.
@@ -87,6 +90,7 @@ impl Store {
                 queue: Some(running.queue),
                 thread: Some(running.thread),
                 failure: running.failure,
+                evictions: recovered.evictions,
             }),
         })
     }
@@ -163,11 +167,47 @@ impl Store {
         self.memory().since_snapshot
     }
 
+    /// Returns the ID of the last entry of the log.
+    pub(crate) fn last_log_id(&self) -> Option<LogId> {
+        self.memory().last
+    }
+
+    /// Discards the log and the snapshot, and stores `evictions` in the same transaction. Identity and vote remain.
+    ///
+    /// Stop the consensus first, and open the store again afterwards.
+    pub(crate) async fn discard_log(&self, evictions: &[Eviction]) -> Result<(), StorageError> {
+        // An empty write first flushes the committed position, which the writer adds to the next transaction.
+        self.write(Vec::new()).await?;
+        let changes = vec![Change::DiscardLog, self.evictions_record(evictions)?];
+        self.write(changes).await
+    }
+
+    /// Returns the evictions that were stored when this store was opened.
+    pub(crate) fn saved_evictions(&self) -> &[Eviction] {
+        &self.shared.evictions
+    }
+
+    /// Removes the evictions that [`Self::discard_log`] stored.
+    pub(crate) async fn clear_saved_evictions(&self) -> Result<(), StorageError> {
+        self.write(vec![self.evictions_record(&[])?]).await
+    }
+
+    fn evictions_record(&self, evictions: &[Eviction]) -> Result<Change, StorageError> {
+        let record = postcard::to_stdvec(evictions);
+        let record =
+            record.map_err(|error| corrupt(self.shared.file.path(), &error.to_string()))?;
+        Ok(Change::State {
+            name: EVICTIONS,
+            record: Zeroizing::new(record),
+        })
+    }
+
     pub(super) fn vote(&self) -> Option<Vote> {
         self.memory().vote
     }
 
-    pub(super) fn committed(&self) -> Option<LogId> {
+    /// Returns the ID of the last entry that is known to be committed.
+    pub(crate) fn committed(&self) -> Option<LogId> {
         self.memory().committed
     }
 

@@ -124,8 +124,8 @@ async fn a_router_gets_the_keys_of_a_group_also_after_a_restart() {
     )
     .expect("written");
     let router = Router::new().await;
-    let config = Config::new(Secret::from_slice(&[14; 32]), Identification::group(7));
-    let registration = router.register(config, servers.ike(0)).await;
+    let config = || Config::new(Secret::from_slice(&[14; 32]), Identification::group(7));
+    let registration = router.register(config(), servers.ike(0)).await;
     let spis = registration.keys.teks.iter();
     let spis: Vec<String> = spis.map(|key| key.spi.to_string()).collect();
     assert_eq!(spis, [status.traffic_keys[0].spi.as_str()]);
@@ -140,8 +140,18 @@ async fn a_router_gets_the_keys_of_a_group_also_after_a_restart() {
             assert!(servers.end(0, Signal::SIGTERM).success());
             servers.start(0);
             servers.ready(0).await;
+            // A cold start deletes the KEK, which makes a router register again.
+            assert_eq!(router.follow(&mut receiver).await, []);
+            let again = router.register(config(), servers.ike(0)).await;
+            assert_ne!(again.keys.teks[0].spi, registration.keys.teks[0].spi);
+            let renewed = Receiver::from_registration(runtime::clock::now(), &again);
+            receiver = renewed.expect("a KEK it can use").expect("a KEK");
         }
-        let request = RekeyRequest::default();
+        // After a reset, an ordinary rekey would only activate the key that the router already has.
+        let request = RekeyRequest {
+            replace: restart,
+            ..RekeyRequest::default()
+        };
         client.rekey("voice", &request).await.expect("committed");
         let spis = router.follow(&mut receiver).await;
         assert_eq!(spis.len(), 1);

@@ -50,8 +50,12 @@ async fn a_new_primary_takes_over_within_eight_seconds_and_loses_nothing() {
     fill(&cluster, replica, 0..20).await;
     cluster.converged(&commands(0..20)).await;
     cluster.kill(first).await;
-    let second = cluster.primary().await;
-    assert_ne!(first, second);
+    // If the third key server wins the election, it hands over to the one with the higher priority.
+    let second = replica;
+    let mut role = cluster.node(second).consensus.links.role.clone();
+    let leads = role.wait_for(|role| matches!(role, Role::Primary { .. }));
+    let leads = tokio::time::timeout(PATIENCE, leads).await;
+    drop(leads.expect("in time").expect("it runs"));
     fill(&cluster, replica, 20..30).await;
     cluster.converged(&commands(0..30)).await;
 
@@ -191,7 +195,7 @@ async fn a_fourth_key_server_learns_and_takes_the_vote_of_one_that_stays_away() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_volume_that_was_rolled_back_is_not_believed_and_stops_nobody() {
+async fn a_replica_whose_volume_was_rolled_back_catches_up_again() {
     let mut cluster = Cluster::start(3).await;
     assert_eq!(cluster.primary().await, 0);
     fill(&cluster, 0, 0..5).await;
@@ -212,18 +216,10 @@ async fn a_volume_that_was_rolled_back_is_not_believed_and_stops_nobody() {
     .await;
     cluster.kill(2).await;
     std::fs::write(&file, old).expect("rolled back");
-    let term = |cluster: &Cluster| {
-        let mut metrics = cluster.node(0).consensus.links.raft.metrics();
-        metrics.borrow_and_update().current_term
-    };
-    let before = term(&cluster);
     cluster.restart(2).await;
     fill(&cluster, 0, 10..20).await;
     assert_eq!(cluster.primary().await, 0);
-    // Only a primary of the same term remembers what the replica had acknowledged; one elected again fills it up again.
-    if term(&cluster) == before {
-        assert!(cluster.node(2).journal.commands().len() < 10);
-    }
+    cluster.converged(&commands(0..20)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

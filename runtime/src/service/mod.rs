@@ -16,6 +16,7 @@ pub mod seldom;
 pub mod shutdown;
 pub mod standstill;
 pub mod traces;
+pub mod vm_generation;
 pub mod watched;
 
 // For `tell!`, so that its callers need not know by what it writes.

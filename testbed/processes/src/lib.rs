@@ -2,6 +2,7 @@
 //! ([`Daemon`], [`ProcessRecord`]). Errors say what was run and what it said.
 
 mod command;
+mod memory;
 mod process;
 mod stat;
 
@@ -9,6 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use command::{find, inside, run, run_while, run_with_input, shown, tail, tail_of};
+pub use memory::copies_in_memory;
 pub use process::{Daemon, ProcessRecord, kill_all, kill_tree, spawn};
 pub use stat::{Stat, with_descendants};
 

@@ -1286,6 +1286,14 @@ spec:
                   Evicted members. The operator evicts them again when the key servers have lost
                   their state.
                 properties:
+                  epoch:
+                    description: >-
+                      Epoch of the group's keys when the list was read. After a restore from
+                      snapshots, it differs or `keyGeneration` is lower.
+                    format: int64
+                    maximum: 9007199254740991
+                    minimum: 0
+                    type: integer
                   formation:
                     description: >-
                       Name of the state of the key servers that holds them, as in
@@ -1302,6 +1310,12 @@ spec:
                     maxItems: 1000
                     type: array
                     x-kubernetes-list-type: atomic
+                  keyGeneration:
+                    description: Generation of the group's keys when the list was read.
+                    format: int64
+                    maximum: 9007199254740991
+                    minimum: 0
+                    type: integer
                 type: object
               keyServers:
                 description: The key servers.

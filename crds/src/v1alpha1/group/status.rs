@@ -98,6 +98,14 @@ pub struct EvictedStatus {
     #[serde(default)]
     #[schemars(length(max = 64))]
     pub formation: String,
+    /// Epoch of the group's keys when the list was read. After a restore from snapshots, it differs or `keyGeneration` is lower.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0, max = 9007199254740991i64))]
+    pub epoch: Option<i64>,
+    /// Generation of the group's keys when the list was read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 0, max = 9007199254740991i64))]
+    pub key_generation: Option<i64>,
     /// Their identities, such as `FQDN:web-0.shop.member.getvpn`; the subject of a certificate in DER.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(length(max = 1000), inner(length(max = 1024)))]

@@ -4,6 +4,7 @@ use crds::member_config::FailureMode;
 use std::time::Duration;
 
 use crds::policy::ValidatedPolicy;
+use gikev2::rekey::RESET_ACTIVATION_DELAY;
 use keyserver_core::server::AdminRequest;
 
 use super::World;
@@ -43,6 +44,17 @@ impl World {
                     self.run_until(self.now + Duration::from_millis(100))?;
                 }
                 began
+            }
+            Event::Restore => {
+                self.fault(Fault::Backup);
+                self.fault(Fault::RestartMember(0));
+                self.run_until(self.now + SERVED)?;
+                // From here on every packet must arrive.
+                self.quiet = true;
+                self.fault(Fault::Restore { first: 0, count: 3 });
+                let restored = self.now;
+                self.run_until(self.now + RESET_ACTIVATION_DELAY + HEALED)?;
+                restored
             }
             Event::NewEpoch => {
                 policy.sender_id_bits = 16;

@@ -5,10 +5,12 @@ use std::time::Instant;
 use gm_core::DataPlane;
 use gm_core::member::MemberEventKind;
 use keyserver_core::audit::AuditEvent;
+use keyserver_core::server::Role;
 use keyserver_core::state::command::{Action, Command};
 
 use super::World;
-use crate::sim::audit::{Broken, GSA_REKEY, Rule, evicts};
+use crate::sim::audit::{Broken, GSA_REKEY, Rule};
+use crate::sim::consensus::News;
 use crate::sim::network::{Host, Load};
 use crate::sim::plant::Plant;
 use crate::sim::policy::GROUP;
@@ -36,6 +38,32 @@ impl World {
         }
     }
 
+    /// Passes what the consensus reports to its key server.
+    pub(super) fn tell(&mut self, news: News) {
+        match news {
+            News::Role(number, role, term) => {
+                // A machine that stands still is told when it goes on; by then there is other news.
+                if self.servers[number].acts(self.now) && self.alone != Some(number) {
+                    self.say(|| format!("ks-{number} becomes {role:?} of term {term}"));
+                    self.note("role", format!("{number} {role:?}").as_bytes());
+                    let trusted =
+                        self.consensus.witnessed || self.plant == Some(Plant::RolledBackDisk);
+                    if role == Role::Primary && !trusted {
+                        self.servers[number].core.start_reset();
+                    }
+                    self.servers[number].tell(self.now, role, term, &mut self.entropy);
+                }
+            }
+            News::Truncated(length) => self.truncate(length),
+            News::Diverged(number) => self.rejoin(number),
+            News::Failed(number, key) => {
+                let now = self.servers[number].shows(self.now);
+                let core = &mut self.servers[number].core;
+                core.handle_proposal_failed(now, &key);
+            }
+        }
+    }
+
     fn collect_server(&mut self, number: usize) -> Result<bool, Broken> {
         let mut progress = self.apply(number)?;
         progress |= self.tell_replicated(number);
@@ -58,6 +86,11 @@ impl World {
             if let AuditEvent::RegisteredWithoutQuorum { identity, .. } = &event {
                 self.seen.without_quorum += 1;
                 self.say(|| format!("ks-{number} registers {identity} without a quorum"));
+            }
+            match event {
+                AuditEvent::KeysReset { .. } => self.seen.resets += 1,
+                AuditEvent::EvictionRepeated { .. } => self.seen.evictions_repeated += 1,
+                _ => {}
             }
             if let AuditEvent::SigningKeyNeeded { group_id, .. } = event {
                 let (group, key) = (GROUP.to_owned(), ed25519_key(&mut self.entropy));
@@ -98,7 +131,6 @@ impl World {
             let outcome = server.apply(self.now, command, &mut self.entropy);
             if self.plant == Some(Plant::RepeatedMessageId) {
                 // What went on alone believes that this is committed; so does the judge.
-                self.seen.committed += 1;
                 let fork = 1_000_000 + index;
                 self.audit.forked(fork, command, &outcome, self.now)?;
             }
@@ -111,8 +143,9 @@ impl World {
             }
         }
         if let Ok(octets) = command.encode() {
+            let proposer = (number, self.servers[number].standing().primary_in);
             self.consensus
-                .propose(self.now, number, command.key, octets, &mut self.chance);
+                .propose(self.now, proposer, command.key, octets, &mut self.chance);
         }
         Ok(())
     }
@@ -144,11 +177,11 @@ impl World {
             let outcome = self.servers[number].apply(self.now, &command, &mut self.entropy);
             let server = &self.servers[number];
             let now = self.now;
-            self.audit.applied(index, &command, &outcome, now, |time| {
+            let first = self.audit.applied(index, &command, &outcome, now, |time| {
                 server.instant_of(now, time)
             })?;
-            if index as u64 >= self.seen.committed {
-                self.seen.committed = index as u64 + 1;
+            if first {
+                self.seen.committed += 1;
                 self.seen.proposed_twice += u64::from(!self.known_commands.insert(command.key.0));
                 self.note("commit", &command.key.0);
                 self.say(|| {
@@ -159,10 +192,12 @@ impl World {
                         command.proposer, command.time
                     )
                 });
-                let lives_at = |address| site::at(address, self.sites.len());
-                if let Some(site) = evicts(&command, &outcome).and_then(lives_at) {
-                    self.audit.evicted(site, index);
-                    self.seen.evictions += 1;
+                let groups = self.servers[number].core.state().groups().values();
+                for identity in groups.flat_map(|group| group.members.evicted()) {
+                    let mut sites = 0..self.sites.len();
+                    if let Some(site) = sites.find(|site| identity.is_named(&site::name(*site))) {
+                        self.seen.evictions += u64::from(self.audit.evicted(site, index));
+                    }
                 }
             }
             if self.chance.per_mille(50) {

@@ -60,15 +60,8 @@ impl World {
                 }
             }
             Plant::RolledBackDisk => {
-                let oldest = (0..self.servers.len()).min_by_key(|one| self.servers[*one].saved());
-                if let Some(oldest) = oldest {
-                    self.planted = true;
-                    let saved = self.servers[oldest].saved();
-                    self.servers[oldest].restart(self.now, &mut self.entropy);
-                    self.consensus.roll_back(oldest, saved);
-                    let term = self.consensus.term;
-                    self.servers[oldest].tell(self.now, Role::Primary, term, &mut self.entropy);
-                }
+                self.planted = true;
+                self.restore(0, self.servers.len());
             }
         }
         Ok(())
@@ -91,7 +84,7 @@ impl World {
         // Only what is newer than its eviction: what it had before is its own.
         plane
             .associations
-            .retain(|association| self.audit.is_newer(evicted, association.spi.0));
+            .retain(|association| self.audit.is_newer(evicted, association));
         let life = self.sites[evicted].life;
         self.audit.installed(evicted, life, &plane)
     }

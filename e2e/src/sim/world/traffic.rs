@@ -18,7 +18,7 @@ impl World {
             (Host::Server(number), Load::Message(datagram)) => {
                 let server = &mut self.servers[number];
                 if server.acts(self.now) {
-                    server.look_at_clocks(self.now);
+                    server.look_at_clocks(self.now, &mut self.entropy);
                     let (now, unix_ms) = (server.shows(self.now), server.unix_ms(self.now));
                     server.core.handle_datagram(
                         now,
@@ -111,7 +111,7 @@ impl World {
                             .insert(self.packets, (to, self.now + ON_ITS_WAY));
                     }
                     for (class, octets) in packets {
-                        self.audit.sealed(&octets, self.now)?;
+                        self.audit.sealed(from, &octets, self.now)?;
                         self.note("sealed", &octets);
                         let packet = Load::Packet { class, octets };
                         self.send(Host::Site(from), Host::Site(to), packet);

@@ -8,6 +8,7 @@ use crate::sim::faults::Fault;
 use crate::sim::network::{Host, Weather};
 use crate::sim::plant::Plant;
 use crate::sim::policy::GROUP;
+use crate::sim::server::Disk;
 use crate::sim::site;
 
 impl World {
@@ -42,8 +43,7 @@ impl World {
             Fault::Restart(number) => {
                 if !self.servers[number].up {
                     self.seen.restarts += 1;
-                    self.servers[number].restart(self.now, &mut self.entropy);
-                    self.reintroduce(number);
+                    self.restart(number);
                 }
             }
             Fault::LoseDisk(number) => {
@@ -52,10 +52,12 @@ impl World {
                 if self.servers.len() >= 3 && all_vote {
                     self.seen.disks_lost += 1;
                     self.consensus.disk_lost(number);
-                    self.servers[number].lose_disk(self.now, &mut self.entropy);
-                    self.reintroduce(number);
+                    self.servers[number].disk = Disk::default();
+                    self.restart(number);
                 }
             }
+            Fault::Backup => self.back_up(),
+            Fault::Restore { first, count } => self.restore(first, count),
             Fault::FreezeServer(number, time) => {
                 self.servers[number].frozen_until = Some(self.now + time);
             }
@@ -118,9 +120,11 @@ impl World {
         core.handle_admin(now, request, &mut self.entropy).is_ok()
     }
 
-    /// A key server that started again leads no more, and is told who does.
-    fn reintroduce(&mut self, number: usize) {
-        let role = match self.consensus.leader {
+    /// Restarts a key server from its disk. It leads no more, and is told who does.
+    pub(super) fn restart(&mut self, number: usize) {
+        self.servers[number].restart(self.now, &mut self.entropy);
+        let diverged = self.consensus.copies[number].diverged;
+        let role = match self.consensus.leader.filter(|_| !diverged) {
             Some(leader) if leader == number => {
                 self.consensus.leader = None;
                 Role::NoQuorum

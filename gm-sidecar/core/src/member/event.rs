@@ -20,6 +20,8 @@ pub enum RegistrationReason {
     Excluded,
     /// The group begins again, with other Sender-IDs or another kind of signature.
     NewEpoch,
+    /// A key server does not know the registration, or knows that this member missed a rekey.
+    RegistrationLost,
     /// This machine went on from a copy of itself.
     Cloned,
     /// This machine stood still: it may be a copy, and its pseudotime is behind.
@@ -55,6 +57,7 @@ impl RegistrationReason {
             Self::RekeyKeyExpiry => "rekey_key_expiry",
             Self::Excluded => "excluded",
             Self::NewEpoch => "new_epoch",
+            Self::RegistrationLost => "registration_lost",
             Self::Cloned => "cloned",
             Self::StoodStill => "stood_still",
             Self::UnknownSpi => "unknown_spi",
@@ -132,6 +135,10 @@ pub enum MemberEventKind {
     RegistrationFailed {
         key_server: SocketAddr,
         cause: String,
+    },
+    /// A key server does not know the registration, or knows that this member missed a rekey.
+    RegistrationLost {
+        key_server: SocketAddr,
     },
     /// All key servers were tried in vain; the next round begins after the wait.
     Waiting {

@@ -180,6 +180,7 @@ impl GroupMember {
         if exchange == Some(&ExchangeType::GETVPN_PSEUDOTIME.0) {
             for membership in &mut self.memberships {
                 membership.handle_time_answer(now, local, remote, datagram);
+                membership.handle_check_response(now, local, remote, datagram, entropy);
             }
             return;
         }

@@ -20,6 +20,7 @@ mod own_address;
 mod protocol;
 mod reconfiguring;
 mod registration;
+mod registration_check;
 mod rekeying;
 mod reporting;
 mod session;
@@ -30,12 +31,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use gikev2::exchange::datagram::with_marker;
+use gikev2::exchange::datagram::{NAT_TRAVERSAL_PORT, with_marker};
 use gikev2::wire::{GroupSecurityAssociation, Identification};
 use gikev2::{Entropy, Transmit};
 
 use keep_alive::KeepAlive;
 use protocol::{Position, Receiver};
+use registration_check::RegistrationCheck;
 use session::Session;
 use time_check::TimeQuestion;
 
@@ -74,6 +76,15 @@ pub struct Membership {
     pseudotime: Estimate,
     time_question: Option<TimeQuestion>,
     registered: Option<Registered>,
+    registration_check: RegistrationCheck,
+    /// A key server reported that the registration is no longer valid, and there has been no new one since.
+    registration_lost: bool,
+    /// A reset message has arrived, and the member has not registered since.
+    reset_received: bool,
+    /// When the group switches to the keys of a reset. GDOI registrations cannot state this.
+    reset_activation: Option<Instant>,
+    /// When the group activates the first keys of this member, which cannot decrypt the traffic of running members before.
+    awaited_activation: Option<Instant>,
     /// A key server put us out of the group, or said that we do not belong to it, and none has admitted us since.
     excluded: bool,
     /// The group was made again, and what we hold is of the earlier one.
@@ -101,6 +112,16 @@ struct Registered {
     identity: Identification,
     proposal: String,
     at: Instant,
+}
+
+impl Registered {
+    /// Returns the local and the remote address for a message to `key_server` outside of an IKE SA.
+    fn path_to(&self, mut key_server: SocketAddr) -> (SocketAddr, SocketAddr) {
+        if self.local.port() == NAT_TRAVERSAL_PORT {
+            key_server.set_port(NAT_TRAVERSAL_PORT);
+        }
+        (self.local, key_server)
+    }
 }
 
 #[derive(Default)]
@@ -148,6 +169,11 @@ impl Membership {
             pseudotime: Estimate::default(),
             time_question: None,
             registered: None,
+            registration_check: RegistrationCheck::default(),
+            registration_lost: false,
+            reset_received: false,
+            reset_activation: None,
+            awaited_activation: None,
             excluded: false,
             made_anew: false,
             added_later: false,
@@ -181,6 +207,11 @@ impl Membership {
         !self.keys.is_empty()
     }
 
+    /// Returns whether this member joined at the start of an epoch, while running members still send with keys that it lacks.
+    pub fn awaits_activation(&self) -> bool {
+        self.awaited_activation.is_some()
+    }
+
     /// Whether an SA of the group has this SPI or had it not long ago.
     pub fn knew(&self, spi: Spi) -> bool {
         self.keys.contains(spi) || self.keys.remembers(spi)
@@ -212,6 +243,8 @@ impl Membership {
         self.keep_path_open(now);
         self.probe_key_server(now, entropy);
         self.check_question(now, entropy);
+        self.check_registered(now, entropy);
+        self.changed |= self.awaited_activation.take_if(|at| *at <= now).is_some();
         if !self.is_registering() {
             // An attempt that is planned already has its reason to wait: nobody is asked again and again.
             if self.next_attempt.is_none() {
@@ -234,6 +267,8 @@ impl Membership {
             self.receiver.as_ref().and_then(Receiver::poll_timeout),
             named(self.keep_alive.as_ref().map(|path| path.due), "keep-alive"),
             named(question, "question for the pseudotime"),
+            named(self.registration_check.due, "registration check"),
+            named(self.awaited_activation, "activation of the first keys"),
             named(self.keys.next_end(), "end of a traffic key"),
             named(self.list.due, "change of the access list"),
         ];

@@ -6,6 +6,7 @@
 //! that there is none, and what should be encrypted is dropped.
 
 mod candidate;
+mod epoch;
 mod senders;
 mod volume;
 
@@ -76,6 +77,8 @@ struct TrafficKey {
     activate_at: Instant,
     /// When we use it for sending, if before its time.
     ahead: Option<Instant>,
+    /// Whether it is the first key of its association in a new epoch.
+    starts_epoch: bool,
     /// End of its lifetime.
     expires: Instant,
     /// When to register again if no successor came by then.
@@ -240,6 +243,7 @@ impl TrafficKeys {
 
     /// Works out who follows whom. Call after every change.
     pub(super) fn settle(&mut self, deactivation_delay: Option<Duration>) {
+        self.retire_overtaken(deactivation_delay.unwrap_or_default());
         // Of keys that came together, without times of their own to begin, the one that lives longest is the newest.
         self.keys
             .sort_by_key(|key| (key.lineage(), key.activate_at, key.expires, key.spi));

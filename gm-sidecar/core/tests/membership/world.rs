@@ -455,6 +455,10 @@ impl World {
             server.heard += 1;
             if let Ok(question) = rekey::time::parse(&flight.payload) {
                 let key = self.acknowledgement_key.as_ref().expect("a registration");
+                // Only the key of the last registration is kept, so checks for other groups get no response.
+                if question.rekey_position().is_some() && !question.verify(key) {
+                    return;
+                }
                 assert!(question.verify(key));
                 let pseudotime_ms = self.groups[0].pseudotime_ms(self.now);
                 let answer = Transmit {

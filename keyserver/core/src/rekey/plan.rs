@@ -12,6 +12,7 @@ use std::time::Duration;
 use crds::policy::GroupPolicy;
 use gikev2::Entropy;
 use gikev2::rekey::key_tree::{KeyTree, TreeChange};
+use gikev2::rekey::{RESET_ACTIVATION_DELAY, RESET_MESSAGE_ID};
 
 use crate::error::PlanError;
 use crate::identity::MemberIdentity;
@@ -59,6 +60,11 @@ pub enum Change {
     KeyEncryptionKey,
     /// The same, and GDOI's is deleted instead of replaced: a member that is gone may know it.
     KeyEncryptionKeyWithoutGdoi,
+    /// A new epoch that relies on no stored counter, because the state may come from an old snapshot.
+    Reset {
+        /// Whether the SPI counter moves past the SPIs that were allocated after that snapshot.
+        skip_spis: bool,
+    },
     /// The exclusion of a member, whatever its registration is by then.
     Evict {
         identity: MemberIdentity,
@@ -108,12 +114,23 @@ impl Planner<'_> {
         } = draft;
         let associations = group.associations_after(&rekey);
         if let Some(carrier) = &group.rekey_sa {
+            let reset = matches!(change, Change::Reset { .. }).then_some(RESET_MESSAGE_ID);
             let mut datagrams = Vec::new();
             if !group.policy.registration.is_gdoi_only() {
-                datagrams = message::build(self, group, &associations, &rekey)?;
+                let message_id = reset.unwrap_or(carrier.next_message_id);
+                datagrams = message::build(self, group, &associations, &rekey, message_id)?;
             }
             let shuts_out = *change == Change::KeyEncryptionKeyWithoutGdoi;
-            let push = gdoi::build(self, group, &associations, &rekey, shuts_out, entropy)?;
+            let sequence = reset.unwrap_or(carrier.next_message_id.saturating_add(1));
+            let push = gdoi::build(
+                self,
+                group,
+                &associations,
+                &rekey,
+                sequence,
+                shuts_out,
+                entropy,
+            )?;
             datagrams.extend(push);
             rekey.message = Some(RekeyDatagrams {
                 spi: carrier.spi,
@@ -197,7 +214,15 @@ impl Draft<'_> {
                 let names_it = self.policy.registration.gdoi.is_some();
                 self.rekey.rekey_sa = names_it.then(|| self.new_rekey_sa());
             }
-            Change::Due(Need::Epoch) => self.begin_epoch()?,
+            Change::Due(Need::Epoch) => self.begin_epoch(self.epoch_delay_ms())?,
+            Change::Reset { skip_spis } => {
+                if *skip_spis {
+                    self.skip_spis();
+                }
+                // The state may lack members that are running, so the delay also applies to a group that looks empty.
+                let reset_ms = u64::try_from(RESET_ACTIVATION_DELAY.as_millis());
+                self.begin_epoch(delay_ms.max(reset_ms.unwrap_or(u64::MAX)))?;
+            }
             Change::Due(Need::EvictionTrafficKeys) => {
                 self.replace_traffic_keys(delay_ms.min(EVICTION_ACTIVATION_DELAY_MS))?
             }
@@ -256,16 +281,20 @@ impl Draft<'_> {
         self.begin_chains(activation_delay_ms, |_| true)
     }
 
-    fn begin_epoch(&mut self) -> Result<(), PlanError> {
+    /// Starts an epoch whose traffic keys activate after `delay_ms`.
+    fn begin_epoch(&mut self, delay_ms: u64) -> Result<(), PlanError> {
         self.rekey.adopts_signing_key = self.group.next_signing_key.is_some();
         self.rekey.rekey_sa = Some(self.new_rekey_sa());
         self.begin_associations()?;
+        self.begin_chains(delay_ms, |_| true)
+    }
+
+    fn epoch_delay_ms(&self) -> u64 {
         // Without members there is nobody who could go on with old keys.
-        let delay_ms = match self.group.members.of_epoch(self.group.epoch) {
+        match self.group.members.of_epoch(self.group.epoch) {
             0 => 0,
             _ => EPOCH_ACTIVATION_DELAY_MS.max(u64::from(self.policy.activation_delay_ms)),
-        };
-        self.begin_chains(delay_ms, |_| true)
+        }
     }
 
     fn change_policy(&mut self) -> Result<(), PlanError> {
@@ -278,7 +307,7 @@ impl Draft<'_> {
             || new.registration.is_gdoi_only() != old.registration.is_gdoi_only()
         {
             self.rekey.reason = RekeyReason::Epoch;
-            return self.begin_epoch();
+            return self.begin_epoch(self.epoch_delay_ms());
         }
         self.begin_associations()?;
         let begun = self.rekey.new_associations.iter();
@@ -367,7 +396,7 @@ const fn reason_of(change: &Change) -> RekeyReason {
         }
         Change::Due(Need::Establish) => RekeyReason::Established,
         Change::Due(Need::EvictionTrafficKeys) => RekeyReason::EvictionTrafficKeys,
-        Change::Due(Need::Epoch) => RekeyReason::Epoch,
+        Change::Due(Need::Epoch) | Change::Reset { .. } => RekeyReason::Epoch,
         Change::Due(Need::TrafficKeys) => RekeyReason::TrafficKey,
         Change::Due(Need::TrafficKeyVolume) => RekeyReason::TrafficKeyVolume,
         Change::Due(Need::KeyEncryptionKey)

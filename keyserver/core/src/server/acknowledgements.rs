@@ -30,7 +30,7 @@ impl KeyServer {
             let member = group.members.get(acknowledgement.registration_id)?;
             let sent = group.sent.undelivered().find(|sent| {
                 gikev2::wire::RekeySpi::from(sent.message.spi) == acknowledgement.spi
-                    && sent.message.message_id == acknowledgement.message_id
+                    && sent.has_message_id(acknowledgement.message_id)
             })?;
             Some((*group_id, member, sent))
         });
@@ -58,7 +58,7 @@ impl KeyServer {
         let found = self.state.groups().iter().find_map(|(group_id, group)| {
             let sent = group.sent.undelivered().find(|sent| {
                 gdoi_policy::kek_spi(sent.message.spi) == acknowledgement.spi
-                    && sent.message.message_id.checked_add(1) == Some(acknowledgement.sequence)
+                    && sent.has_gdoi_sequence(acknowledgement.sequence)
             })?;
             // The rekey may have replaced its own KEK.
             let mut keks = keying_material::keks(&group.rekey_sa.as_ref()?.keying_material);

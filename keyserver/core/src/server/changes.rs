@@ -21,7 +21,7 @@ use crate::state::group::Group;
 /// How long the traffic keys after an eviction wait for the others to have the new key encryption key.
 const EVICTION_PATIENCE_MS: u64 = 500;
 /// How long a change that could not be planned is left alone.
-const PLAN_RETRY: Duration = Duration::from_secs(5);
+pub(super) const PLAN_RETRY: Duration = Duration::from_secs(5);
 /// How long the process may take to make a signing key before it is asked again.
 const SIGNING_KEY_PATIENCE: Duration = Duration::from_secs(120);
 
@@ -65,6 +65,12 @@ impl GroupWork {
     /// Whether every rekey has been delivered or given up.
     pub(super) fn is_idle(&self) -> bool {
         self.held.is_empty() && self.delivery.is_idle()
+    }
+
+    /// Stops sending all rekeys.
+    pub(super) fn stop_deliveries(&mut self) {
+        self.held = HeldBack::default();
+        self.delivery.clear();
     }
 
     /// Whether a change is on its way through the log.
@@ -113,7 +119,7 @@ impl KeyServer {
         let Some(group) = self.state.group(group_id) else {
             return;
         };
-        let wanted = work.wanted.pop_front_if(|_| next_wanted_ready(group));
+        let wanted = work.wanted.pop_front_if(|_| group.accepts_changes());
         if wanted.is_none() && self.change_due(now, group_id).is_none_or(|due| due > now) {
             return;
         }
@@ -144,6 +150,22 @@ impl KeyServer {
         self.plan(now, group_id, &change, wanted, entropy);
     }
 
+    /// Returns a planner for the present state of a group.
+    pub(super) fn planner(&self, now: Instant, group_id: u32) -> Planner<'_> {
+        let work = self.work.get(&group_id);
+        let group = self.state.group(group_id);
+        Planner {
+            state: &self.state,
+            group_id,
+            time: self.group_time(now),
+            fragment_size: self.own.fragment_size,
+            all_acknowledged: work.is_some_and(|work| work.all_acknowledged),
+            all_have_list: work
+                .zip(group)
+                .is_some_and(|(work, group)| work.all_have_list(group)),
+        }
+    }
+
     fn plan(
         &mut self,
         now: Instant,
@@ -152,19 +174,7 @@ impl KeyServer {
         wanted: Option<Wanted>,
         entropy: &mut dyn Entropy,
     ) {
-        let work = self.work.get(&group_id);
-        let group = self.state.group(group_id);
-        let planner = Planner {
-            state: &self.state,
-            group_id,
-            time: self.clock.read(now),
-            fragment_size: self.own.fragment_size,
-            all_acknowledged: work.is_some_and(|work| work.all_acknowledged),
-            all_have_list: work
-                .zip(group)
-                .is_some_and(|(work, group)| work.all_have_list(group)),
-        };
-        match planner.plan(change, entropy) {
+        match self.planner(now, group_id).plan(change, entropy) {
             Ok(Some(rekey)) => {
                 let key = self.propose(now, Action::Rekey(Box::new(rekey)), entropy);
                 self.work.entry(group_id).or_default().in_flight = Some(InFlight { key, wanted });
@@ -191,7 +201,10 @@ impl KeyServer {
     /// When a group's next change is due; `None` when nothing is, or something is in flight.
     fn change_due(&self, now: Instant, group_id: u32) -> Option<Instant> {
         let scheduled = self.scheduled(now, group_id)?;
-        let ready = self.state.group(group_id).is_some_and(next_wanted_ready);
+        let ready = self
+            .state
+            .group(group_id)
+            .is_some_and(Group::accepts_changes);
         if !ready || self.doubts.ahead(group_id).is_none() {
             return Some(scheduled);
         }
@@ -221,7 +234,7 @@ impl KeyServer {
             {
                 due = due.max(asked + SIGNING_KEY_PATIENCE);
             }
-            if !work.wanted.is_empty() && next_wanted_ready(group) {
+            if !work.wanted.is_empty() && group.accepts_changes() {
                 due = now;
             }
             due = due.max(work.retry_at.unwrap_or(due));
@@ -283,9 +296,4 @@ impl KeyServer {
             self.desk.answer(ticket, answer);
         }
     }
-}
-
-/// Whether the group can take an administrator's change now: an eviction is finished and keys exist.
-fn next_wanted_ready(group: &Group) -> bool {
-    group.rekey_sa.is_some() && !group.eviction_pending
 }

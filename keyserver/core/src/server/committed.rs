@@ -34,7 +34,7 @@ impl KeyServer {
         for asked in self.emergency.forget_blocks() {
             self.proposals.withdraw(&asked);
         }
-        if self.role == Role::Primary {
+        if self.accepts_commands() {
             self.resume_deliveries(now);
         }
         Ok(())
@@ -62,6 +62,28 @@ impl KeyServer {
             self.agenda.set(group_id, Some(now));
         }
         self.applied_index = index;
+        if command.has_time() {
+            self.observe_time(now, command);
+        }
+        let own = self.proposals.settle(&command.key);
+        if own {
+            self.handle_own_command(command, &outcome);
+        }
+        if !repeated || own {
+            self.follow_up(now, command, &outcome, !repeated, excluded, entropy);
+        }
+        if let Some(ended) = ending {
+            self.finish_delivery(now, &ended, own, entropy);
+        }
+        if matches!(command.action, Action::PutGroup(_) | Action::Rekey(_)) {
+            self.judge_early(now, entropy);
+        }
+        self.advance(now, entropy);
+        outcome
+    }
+
+    /// Updates the estimate of replicated time from a command that was just applied.
+    fn observe_time(&mut self, now: Instant, command: &Command) {
         self.applied_at = now;
         if command.proposer == self.own.name {
             let age = self.clock.read(now).millis_since(command.time);
@@ -74,18 +96,6 @@ impl KeyServer {
         let age_ms = self.unix.read(now).checked_sub(command.unix_ms);
         self.clock.observe(now, self.state.time(), follows, age_ms);
         self.last_proposer = (!self.clock.is_starting()).then(|| command.proposer.clone());
-        let own = self.proposals.settle(&command.key);
-        if !repeated || own {
-            self.follow_up(now, command, &outcome, !repeated, excluded, entropy);
-        }
-        if let Some(ended) = ending {
-            self.finish_delivery(now, &ended, own, entropy);
-        }
-        if matches!(command.action, Action::PutGroup(_) | Action::Rekey(_)) {
-            self.judge_early(now, entropy);
-        }
-        self.advance(now, entropy);
-        outcome
     }
 
     /// A command was applied: what follows from it here. `first` is false for one that was applied before, and `excluded` what

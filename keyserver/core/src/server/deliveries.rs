@@ -1,7 +1,7 @@
 //! Delivery of rekeys by the primary: from commit to the last acknowledgement.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Instant;
 
 use crds::policy::RekeyTransport;
@@ -95,7 +95,7 @@ impl KeyServer {
             datagrams: sent.message.datagrams.len(),
             evicted,
         });
-        if self.role != Role::Primary {
+        if self.role != Role::Primary || self.awaits_reset(rekey.group_id) {
             return;
         }
         let mut told = Vec::new();
@@ -106,7 +106,7 @@ impl KeyServer {
             // Which protocol they spoke is not known any more. They pass over what is of the other.
             let datagrams = &sent.message.datagrams;
             for it in rekey.excluded().chain(&expired) {
-                told.extend(self.addressed(it.remote, it.local.port(), datagrams));
+                told.extend(self.addressed(it.remote, it.local, datagrams));
             }
         }
         let work = self.work.entry(rekey.group_id).or_default();
@@ -185,27 +185,36 @@ impl KeyServer {
         match (recipient, &sent.transport) {
             (Recipient::Member(member), _) => {
                 let datagrams = sent.message.of(member.speaks_gdoi());
-                self.addressed(member.remote, member.local.port(), datagrams)
+                self.addressed(member.remote, member.local, datagrams)
             }
             (Recipient::Group, RekeyTransport::Multicast { address, port, .. }) => {
-                self.addressed(SocketAddr::new(*address, *port), self.own.port, datagrams)
+                let local = SocketAddr::new(*address, self.own.port);
+                self.addressed(SocketAddr::new(*address, *port), local, datagrams)
             }
             (Recipient::Group, RekeyTransport::Unicast) => Vec::new(),
         }
     }
 
-    /// Datagrams from this key server's own address and `port`; none when it has no address of that family, or nobody is there.
+    /// Addresses datagrams to `remote`, which registered at `registered_at` of this or another key server. Returns none for
+    /// the record of a member that was never registered.
     fn addressed<'a>(
         &self,
         remote: SocketAddr,
-        port: u16,
+        registered_at: SocketAddr,
         datagrams: impl IntoIterator<Item = &'a Vec<u8>>,
     ) -> Vec<Transmit> {
-        let mut own = self.own.addresses.iter();
-        let own = own.find(|own| own.is_ipv4() == remote.is_ipv4() && remote.port() != 0);
-        let Some(local) = own.map(|own| SocketAddr::new(*own, port)) else {
+        if remote.port() == 0 {
             return Vec::new();
-        };
+        }
+        let own = || self.own.addresses.iter().copied();
+        let same = own().find(|own| *own == registered_at.ip());
+        let source = same.or_else(|| own().find(|own| own.is_ipv4() == remote.is_ipv4()));
+        // Without an address of this family the send fails, and that is reported.
+        let source = source.unwrap_or(match remote {
+            SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+            SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+        });
+        let local = SocketAddr::new(source, registered_at.port());
         let transmit = |datagram: &Vec<u8>| Transmit {
             local,
             remote,

@@ -104,12 +104,18 @@ impl Proposals {
         }
     }
 
-    /// The next one to give out. `time` is what one is stamped with that was held back until now.
-    pub(super) fn poll(&mut self, time: Option<LogTime>) -> Option<Proposal> {
-        while let Some(key) = self.ready.pop_front() {
+    /// Returns the next command that `allowed` accepts. One that was never returned before is stamped with `time`.
+    pub(super) fn poll(
+        &mut self,
+        time: Option<LogTime>,
+        allowed: impl Fn(&Command) -> bool,
+    ) -> Option<Proposal> {
+        loop {
+            let is_next = |key| self.waiting.get(key).is_none_or(|it| allowed(&it.command));
+            let key = self.ready.remove(self.ready.iter().position(is_next)?)?;
             if let Some(waiting) = self.waiting.get_mut(&key) {
                 waiting.ready = false;
-                if let Some(time) = time.filter(|_| !waiting.given) {
+                if let Some(time) = time.filter(|_| !waiting.given && waiting.command.has_time()) {
                     waiting.command.time = waiting.command.time.max(time);
                 }
                 waiting.given = true;
@@ -119,7 +125,6 @@ impl Proposals {
                 });
             }
         }
-        None
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
@@ -136,15 +141,22 @@ impl KeyServer {
     /// The next command to be committed. Polled when time has passed since the last event, too.
     ///
     /// A key server that has not heard of its primary yet does not know the time well enough to write it into a
-    /// command: it waits for the primary's first one, which comes at once.
+    /// command: it waits for the primary's first one, which comes at once. During a reset all other commands wait.
     pub fn poll_proposal(&mut self) -> Option<Proposal> {
-        match self.role {
-            Role::Secondary { .. } if !self.clock.follows() => None,
-            Role::Secondary { .. } => {
-                let time = self.clock.follower(self.applied_at);
-                self.proposals.poll(Some(time))
+        match (&self.role, &self.reset) {
+            (_, Some(reset)) => {
+                let in_flight = |command: &Command| Some(command.key) == reset.in_flight;
+                self.proposals.poll(None, in_flight)
             }
-            Role::Primary | Role::NoQuorum => self.proposals.poll(None),
+            (Role::Secondary { .. }, _) if !self.clock.follows() => {
+                let is_tick = |command: &Command| matches!(command.action, Action::Tick);
+                self.proposals.poll(None, is_tick)
+            }
+            (Role::Secondary { .. }, _) => {
+                let time = self.clock.follower(self.applied_at);
+                self.proposals.poll(Some(time), |_| true)
+            }
+            (Role::Primary | Role::NoQuorum, _) => self.proposals.poll(None, |_| true),
         }
     }
 
@@ -162,12 +174,23 @@ impl KeyServer {
         action: Action,
         entropy: &mut dyn Entropy,
     ) -> CommandKey {
+        self.propose_at(now, self.group_time(now), action, entropy)
+    }
+
+    /// Proposes an action with `time` as the proposer's estimate of replicated time.
+    pub(super) fn propose_at(
+        &mut self,
+        now: Instant,
+        time: LogTime,
+        action: Action,
+        entropy: &mut dyn Entropy,
+    ) -> CommandKey {
         let mut key = [0; 16];
         entropy.fill(&mut key);
         let key = CommandKey(key);
         let command = Command {
             key,
-            time: self.group_time(now),
+            time,
             unix_ms: self.unix.read(now),
             proposer: self.own.name.clone(),
             action,
@@ -212,13 +235,13 @@ mod tests {
         let now = Instant::now();
         let mut proposals = Proposals::default();
         proposals.add(now, command(1));
-        let first = proposals.poll(None).expect("proposed");
-        assert_eq!(proposals.poll(None), None);
+        let first = proposals.poll(None, |_| true).expect("proposed");
+        assert_eq!(proposals.poll(None, |_| true), None);
         proposals.handle_timeout(now + RETRY_AFTER);
-        assert_eq!(proposals.poll(None), Some(first.clone()));
+        assert_eq!(proposals.poll(None, |_| true), Some(first.clone()));
         assert!(proposals.settle(&first.key));
         proposals.handle_timeout(now + 4 * RETRY_AFTER);
-        assert_eq!(proposals.poll(None), None);
+        assert_eq!(proposals.poll(None, |_| true), None);
     }
 
     #[test]
@@ -226,7 +249,7 @@ mod tests {
         let now = Instant::now();
         let mut proposals = Proposals::default();
         proposals.add(now, command(1));
-        let key = proposals.poll(None).expect("proposed").key;
+        let key = proposals.poll(None, |_| true).expect("proposed").key;
         proposals.failed(now, &key);
         assert_eq!(proposals.poll_timeout(), Some(now + FAILED_RETRY_AFTER));
     }

@@ -26,10 +26,16 @@ impl KeyServer {
     pub fn handle_role(&mut self, now: Instant, role: Role, term: u64, entropy: &mut dyn Entropy) {
         self.term = term;
         if role == self.role {
-            return;
+            return self.advance(now, entropy);
         }
         let was_primary = self.role == Role::Primary;
         self.role = role;
+        if self.role != Role::Primary {
+            self.reset = None;
+        }
+        // A tick means something else in each role.
+        self.proposals
+            .withdraw_all(|action| matches!(action, Action::Tick));
         self.agenda.look_at_all();
         self.certificate_ends.take_role(&self.role, &self.state);
         self.watch_quorum(now);
@@ -51,12 +57,12 @@ impl KeyServer {
             self.proposals.withdraw_all(is_up_to_the_primary);
         }
         match self.role {
+            Role::Primary if self.reset.is_some() => {}
             Role::Primary => {
+                self.current = true;
                 self.resume_deliveries(now);
                 // The others count by the clock of the primary: the sooner they hear of it the better.
-                if !self.proposals.has_tick() {
-                    self.propose(now, Action::Tick, entropy);
-                }
+                self.propose(now, Action::Tick, entropy);
             }
             Role::Secondary { .. } => {}
             Role::NoQuorum => self.refuse_waiting(now, entropy),

@@ -1,23 +1,24 @@
-//! The group's pseudotime: members that doubt their estimate ask for it, and when this machine stood still everybody is
-//! told.
+//! The group's pseudotime, and the registration checks of members, which use the same exchange.
 //!
-//! A machine that stands still, as a virtual one that is saved or moved, does not notice: its monotonic clock goes on from
-//! where it stood, and the group's time with it. Members count on meanwhile. Who registers afterwards has the key server's
-//! time, and packets between it and the others are outside of their windows. Then a rekey has all members ask what the time
-//! is. It changes no key but where members went over to the next one already: that one becomes current for all.
+//! A suspended virtual machine does not notice the pause: its monotonic clock continues where it stopped, and so does the
+//! group's time. Members keep counting. A member that registers afterwards has the key server's time, so packets between it
+//! and the others fall outside of the replay window. When a member reports a later time, a rekey makes all members request
+//! the time. That rekey changes no key, except that a staged key which members already use becomes current for all.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use gikev2::Transmit;
 use gikev2::exchange::datagram::{with_marker, without_marker};
 use gikev2::rekey::time;
+use gikev2::wire::RekeySpi;
+use gikev2::{Entropy, Transmit};
 
 use super::{KeyServer, Role};
 use crate::audit::AuditEvent;
 use crate::log_time::LogTime;
 use crate::state::group::Group;
+use crate::state::membership::Member;
 
 /// How far clocks may come apart: less does no harm.
 const APART: Duration = Duration::from_secs(1);
@@ -81,24 +82,24 @@ impl KeyServer {
         }
     }
 
-    /// Takes in for how long this machine stood still since the last look, as far as its clocks tell. Call it every few
-    /// seconds, and before datagrams are handled.
+    /// Handles a gap of `stood` between this machine's clocks. Call it every few seconds, and before datagrams are handled.
     ///
-    /// The group's time does not follow: a wall clock may be set to anything. One that was set forward costs a rekey.
-    pub fn handle_standstill(&mut self, stood: Duration) {
+    /// The machine was suspended, its clock was set, or it was restored from a snapshot with its memory. All three look the
+    /// same, so the state counts as outdated: a primary replaces all keys, which also gives members its time. The group's time
+    /// does not follow the wall clock, which may be set to anything.
+    pub fn handle_standstill(&mut self, now: Instant, stood: Duration, entropy: &mut dyn Entropy) {
         if stood < APART {
             return;
         }
-        let told = |group: &&Group| group.rekey_sa.is_some() && !group.members.is_empty();
-        let groups = self.state.groups().iter();
-        for (group_id, _) in groups.filter(|(_, group)| told(group)) {
-            self.doubts.add(*group_id, stood);
-        }
-        self.agenda.look_at_all();
         self.audit.push_back(AuditEvent::StoodStill { stood });
+        self.start_reset();
+        if self.role != Role::Primary {
+            self.reset = None;
+        }
+        self.advance(now, entropy);
     }
 
-    /// Takes in a member's question for the pseudotime. Answers `false` when the datagram is something else.
+    /// Responds to a request for the pseudotime or a registration check. Returns `false` when the datagram is something else.
     pub(super) fn handle_time_question(
         &mut self,
         now: Instant,
@@ -111,17 +112,35 @@ impl KeyServer {
         else {
             return false;
         };
-        let knows = self.has_primary();
+        // A secondary that has just started knows neither the time nor the latest registrations.
+        let is_informed = match self.role {
+            Role::Primary => true,
+            Role::Secondary { .. } => self.current && self.clock.follows(),
+            Role::NoQuorum => false,
+        };
+        if !is_informed {
+            return true;
+        }
+        let time = self.group_time(now);
         let asker = self.state.groups().iter().find_map(|(group_id, group)| {
             let member = group.members.get(question.registration_id)?;
-            Some((*group_id, group, member.acknowledgement_key.to_secret()))
+            let key = member.acknowledgement_key.to_secret();
+            let position = question.rekey_position();
+            let current = position.is_none_or(|position| is_up_to_date(group, member, position));
+            (current && question.verify(&key)).then_some((*group_id, group, key))
         });
-        let Some((group_id, group, key)) =
-            asker.filter(|(_, _, key)| knows && question.verify(key))
-        else {
+        let Some((group_id, group, key)) = asker else {
+            if question.rekey_position().is_some()
+                && let Ok(response) = question.register_again()
+            {
+                self.transmits.push_back(Transmit {
+                    local,
+                    remote,
+                    payload: with_marker(local, remote, response),
+                });
+            }
             return true;
         };
-        let time = self.group_time(now);
         let pseudotime_ms = group.pseudotime_ms(time);
         if let Ok(answer) = question.answer(pseudotime_ms, &key) {
             self.transmits.push_back(Transmit {
@@ -144,4 +163,15 @@ impl KeyServer {
         }
         true
     }
+}
+
+/// Returns whether a member at this position has every rekey, or will still be sent those that it lacks.
+fn is_up_to_date(group: &Group, member: &Member, (spi, next_message_id): (RekeySpi, u32)) -> bool {
+    let has_all = group
+        .rekey_sa
+        .as_ref()
+        .is_some_and(|sa| RekeySpi::from(sa.spi) == spi && sa.next_message_id <= next_message_id);
+    let mut undelivered = group.sent.undelivered();
+    member.epoch == group.epoch
+        && (has_all || undelivered.any(|sent| RekeySpi::from(sent.message.spi) == spi))
 }

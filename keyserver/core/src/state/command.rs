@@ -39,6 +39,11 @@ pub struct Command {
 }
 
 impl Command {
+    /// Returns whether it states a time. The tick by which a secondary confirms its state does not.
+    pub fn has_time(&self) -> bool {
+        self.time != LogTime::ZERO
+    }
+
     /// The octets to replicate. They contain keys.
     pub fn encode(&self) -> Result<Vec<u8>, CodecError> {
         let policy = self.action.policy();
@@ -351,7 +356,8 @@ pub struct Rescheduled {
 pub struct RekeyDatagrams {
     /// The Rekey SA they are sent over.
     pub spi: RekeySaSpi,
-    /// Their Message ID. The number of a GROUPKEY-PUSH is one more.
+    /// Their Message ID. The number of a GROUPKEY-PUSH is one more. The datagrams of a reset carry
+    /// [`RESET_MESSAGE_ID`](gikev2::rekey::RESET_MESSAGE_ID) instead.
     pub message_id: u32,
     /// The datagrams, without non-ESP marker.
     pub datagrams: Vec<Vec<u8>>,

@@ -98,6 +98,11 @@ impl Group {
         (own.algorithm == next.algorithm).then_some(next.public_key.as_slice())
     }
 
+    /// Returns whether an administrator's change can start now: the group has keys, and no eviction is unfinished.
+    pub fn accepts_changes(&self) -> bool {
+        self.rekey_sa.is_some() && !self.eviction_pending
+    }
+
     /// Members of this epoch.
     pub fn current_members(&self) -> impl Iterator<Item = &Member> {
         self.members

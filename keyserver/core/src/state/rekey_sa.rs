@@ -1,6 +1,7 @@
 //! The Rekey SA (key encryption key) of a group, and the rekeys sent over it.
 
 use crds::policy::RekeyTransport;
+use gikev2::rekey::RESET_MESSAGE_ID;
 use serde::{Deserialize, Serialize};
 
 use super::membership::Member;
@@ -55,6 +56,20 @@ pub struct SentRekey {
 }
 
 impl SentRekey {
+    /// Returns whether its GSA_REKEY may have this Message ID on the wire.
+    pub fn has_message_id(&self, message_id: u32) -> bool {
+        self.message.message_id == message_id || self.may_be_reset(message_id)
+    }
+
+    /// Returns whether its GROUPKEY-PUSH may have this sequence number on the wire.
+    pub fn has_gdoi_sequence(&self, sequence: u32) -> bool {
+        self.message.message_id.checked_add(1) == Some(sequence) || self.may_be_reset(sequence)
+    }
+
+    fn may_be_reset(&self, number: u32) -> bool {
+        self.reason == RekeyReason::Epoch && number == RESET_MESSAGE_ID
+    }
+
     /// Whether `member` is to be told.
     pub fn addresses(&self, member: &Member) -> bool {
         member.epoch == self.epoch

@@ -6,9 +6,8 @@ use crds::policy::{RekeyPolicy, RekeyTransport};
 use gikev2::Transmit;
 use keyserver_core::audit::AuditEvent;
 use keyserver_core::policy_terms::span_ms;
-use keyserver_core::server::AdminRequest;
 
-use crate::world::{GROUP, World, policy, server_address};
+use crate::world::{World, policy, server_address};
 
 /// What a key server answers to a member's question with this random number.
 fn ask(world: &mut World, node: usize, nonce: u64, spoilt: bool) -> Option<u64> {
@@ -93,44 +92,29 @@ fn settled_group(nodes: usize) -> (World, usize) {
 }
 
 #[test]
-fn after_its_machine_stood_still_a_primary_tells_all_members_the_time_by_one_rekey() {
-    for (stood_ms, told) in [(15_000, 1), (600, 0)] {
+fn a_primary_whose_machine_was_suspended_replaces_all_keys() {
+    for (stood_ms, resets) in [(15_000, 1), (600, 0)] {
         let (mut world, before) = settled_group(1);
+        let epoch = world.status().epoch;
         let server = &mut world.nodes[0].server;
-        server.handle_standstill(Duration::from_millis(stood_ms));
-        server.handle_standstill(Duration::ZERO);
+        for stood in [Duration::from_millis(stood_ms), Duration::ZERO] {
+            server.handle_standstill(world.now, stood, &mut world.entropy);
+        }
         world.advance(Duration::from_secs(10));
-        let rekeys = world.rekeys();
-        assert_eq!(rekeys.len() - before, told, "after {stood_ms} ms");
-        // No key changes by it.
-        assert!(rekeys[before..].iter().all(|rekey| {
-            rekey.traffic_keys.is_empty()
-                && rekey.rescheduled.is_empty()
-                && rekey.retired.is_empty()
-        }));
+        assert_eq!(world.rekeys().len() - before, resets, "after {stood_ms} ms");
+        assert_eq!(world.status().epoch != epoch, resets == 1);
     }
 }
 
 #[test]
-fn a_secondary_that_stood_still_tells_the_time_when_it_leads_unless_a_rekey_did() {
-    for rekeyed in [false, true] {
-        let (mut world, before) = settled_group(3);
-        let server = &mut world.nodes[1].server;
-        server.handle_standstill(Duration::from_secs(15));
-        world.advance(Duration::from_secs(5));
-        assert_eq!(world.rekeys().len(), before, "the primary knows the time");
-        if rekeyed {
-            let request = AdminRequest::Rekey {
-                group: GROUP.to_owned(),
-                replace: false,
-                key_encryption_key: false,
-            };
-            world.admin(request).expect("a rekey");
-        }
-        world.elect(Some(1));
-        world.advance(Duration::from_secs(5));
-        assert_eq!(world.rekeys().len(), before + 1);
-    }
+fn a_secondary_whose_machine_was_suspended_is_current_again_once_the_primary_commits_for_it() {
+    let (mut world, before) = settled_group(3);
+    let server = &mut world.nodes[1].server;
+    server.handle_standstill(world.now, Duration::from_secs(15), &mut world.entropy);
+    assert!(!server.is_current());
+    world.advance(Duration::from_secs(5));
+    assert!(world.nodes[1].server.is_current());
+    assert_eq!(world.rekeys().len(), before);
 }
 
 #[test]

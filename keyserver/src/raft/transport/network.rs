@@ -18,6 +18,7 @@ use super::connection::CallError;
 use super::frame::{Answer, Request, SnapshotChunk};
 use super::peers::{Lane, Peers, unexpected};
 use super::pre_vote_log::{Heard, PreVoteLog};
+use crate::raft::Witnesses;
 use crate::raft_types::{
     CommandOctets, KeyServerNode, NodeId, Snapshot, SnapshotOctets, Types, Vote,
 };
@@ -33,16 +34,23 @@ pub struct Network {
     peers: Peers,
     own: NodeId,
     pre_vote_log: PreVoteLog,
+    witnesses: Witnesses,
 }
 
 impl Network {
     /// A network of node `own` over `peers`. `heard` tells when the primary was last heard.
-    pub fn new(peers: Peers, own: NodeId, heard: watch::Receiver<Option<Heard>>) -> Self {
+    pub fn new(
+        peers: Peers,
+        own: NodeId,
+        heard: watch::Receiver<Option<Heard>>,
+        witnesses: Witnesses,
+    ) -> Self {
         let pre_vote_log = PreVoteLog::new(heard);
         Self {
             peers,
             own,
             pre_vote_log,
+            witnesses,
         }
     }
 
@@ -89,13 +97,6 @@ impl Client {
         answer.await.map_err(|error| self.failed(action, error))
     }
 
-    /// A peer without entries it acknowledged is treated as gone: believing it could undo a commit.
-    fn rolled_back(&self) -> RPCError<Types> {
-        let what = "its log lacks entries it had acknowledged: its volume was rolled back; empty its dataDirectory and let it join again";
-        tracing::warn!(peer = self.node.raft_address, what, "ignoring a key server");
-        RPCError::Unreachable(Unreachable::from_string(what))
-    }
-
     fn failed(&self, action: RPCTypes, error: CallError) -> RPCError<Types> {
         match error {
             CallError::TimedOut(timeout) => RPCError::Timeout(Timeout {
@@ -129,24 +130,12 @@ impl RaftNetworkV2<Types> for Client {
             Lane::Log => option.hard_ttl().max(APPEND_TIMEOUT),
             Lane::Control | Lane::Snapshot | Lane::Proposals => option.soft_ttl(),
         };
-        let (vote, previous) = (rpc.vote, rpc.prev_log_id.map(|id| id.index()));
-        let last = rpc.entries.last().map(|entry| entry.log_id.index());
         let request = Request::Append(rpc);
         let answer = self.call(RPCTypes::AppendEntries, self.append, request, timeout);
-        let Answer::Append(answer) = answer.await? else {
-            return Err(of_another_kind());
-        };
-        let (held, lacks) = match &answer {
-            AppendEntriesResponse::Success => (last.or(previous), None),
-            AppendEntriesResponse::PartialSuccess(id) => (id.map(|id| id.index()), None),
-            AppendEntriesResponse::Conflict => (None, previous),
-            AppendEntriesResponse::HigherVote(_) => (None, None),
-        };
-        let peers = &self.network.peers;
-        if peers.lost_acknowledged(self.target, vote, held, lacks) {
-            return Err(self.rolled_back());
+        match answer.await? {
+            Answer::Append(answer) => Ok(answer),
+            _ => Err(of_another_kind()),
         }
-        Ok(answer)
     }
 
     async fn vote(
@@ -154,15 +143,20 @@ impl RaftNetworkV2<Types> for Client {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let term = rpc.vote.leader_id.term;
         if !rpc.leadership_transfer {
-            self.network.pre_vote_log.elects(rpc.vote.leader_id.term);
+            self.network.pre_vote_log.elects(term);
         }
         let (request, timeout) = (Request::Vote(rpc), option.soft_ttl());
         let answer = self.call(RPCTypes::Vote, Lane::Control, request, timeout);
-        match answer.await? {
-            Answer::Vote(answer) => Ok(answer),
-            _ => Err(of_another_kind()),
-        }
+        let response = match answer.await {
+            Ok(Answer::Vote(answer)) => Ok(answer),
+            Ok(_) => Err(of_another_kind()),
+            Err(error) => Err(error),
+        };
+        let witnesses = &self.network.witnesses;
+        witnesses.record(term, self.target, response.as_ref().ok());
+        response
     }
 
     async fn pre_vote(

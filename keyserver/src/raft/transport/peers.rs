@@ -19,7 +19,7 @@ use super::persistent_connection::{PersistentConnection, State};
 use super::resolver::Resolver;
 use super::sightings::Sightings;
 use crate::messages;
-use crate::raft_types::{NodeId, Vote};
+use crate::raft_types::NodeId;
 use crate::storage::Store;
 
 /// Kind of traffic with a connection of its own.
@@ -49,8 +49,6 @@ struct Shared {
     /// What was last said of each peer that refused, so that it is said once.
     refusals: Mutex<HashMap<String, String>>,
     links: Mutex<HashMap<(String, Lane), PersistentConnection>>,
-    /// Highest log index each peer acknowledged to us under our vote.
-    acknowledged: Mutex<HashMap<NodeId, (Vote, u64)>>,
 }
 
 impl Peers {
@@ -66,7 +64,6 @@ impl Peers {
             introduction: Mutex::default(),
             refusals: Mutex::default(),
             links: Mutex::default(),
-            acknowledged: Mutex::default(),
         }))
     }
 
@@ -141,25 +138,6 @@ impl Peers {
         let own = self.0.store.identity();
         let left = timeout.saturating_sub(runtime::clock::now().duration_since(started));
         connection.call(own, target, request, left).await
-    }
-
-    /// Notes what `target` answered under `vote`: that it holds the log through `held`, or that it
-    /// lacks the entry at `lacks`. Tells whether it lost something it had acknowledged, which only
-    /// a volume that was rolled back can do.
-    pub(crate) fn lost_acknowledged(
-        &self,
-        target: NodeId,
-        vote: Vote,
-        held: Option<u64>,
-        lacks: Option<u64>,
-    ) -> bool {
-        let mut acknowledged = lock(&self.0.acknowledged);
-        let known = acknowledged.entry(target).or_insert((vote, 0));
-        if known.0 != vote {
-            *known = (vote, 0);
-        }
-        known.1 = known.1.max(held.unwrap_or(0));
-        lacks.is_some_and(|index| index <= known.1 && known.1 > 0)
     }
 
     fn link(&self, address: &str, lane: Lane) -> watch::Receiver<State> {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Mutex;
 
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use prometheus_client::metrics::counter::Counter;
 use runtime::lock;
 use runtime::seldom::Seldom;
@@ -21,7 +21,7 @@ use crate::messages;
 use crate::raft::Links;
 use crate::raft::foreign_peers::ForeignPeer;
 use crate::raft::state_machine::Application;
-use crate::raft_types::{Incarnation, NodeId, Snapshot, SnapshotOctets, retired};
+use crate::raft_types::{Incarnation, NodeId, Snapshot, SnapshotOctets, Types, retired};
 
 const LONGEST_SNAPSHOT: usize = 1 << 30;
 
@@ -157,6 +157,12 @@ impl<A: Application> Service<A> {
         Ok(match request {
             Request::Hello(_) => Answer::Hello(self.hello().await?),
             Request::Append(request) => {
+                if self.contradicts_committed(&request) {
+                    self.links.diverged.send_replace(true);
+                    return Err(stopped(
+                        "its log has diverged, and it is about to discard it",
+                    ));
+                }
                 let answer = raft.append_entries(request).await.map_err(stopped)?;
                 if !matches!(answer, AppendEntriesResponse::HigherVote(_)) {
                     let at = runtime::clock::now();
@@ -164,15 +170,36 @@ impl<A: Application> Service<A> {
                 }
                 Answer::Append(answer)
             }
-            Request::Vote(vote) => Answer::Vote(raft.vote(vote).await.map_err(stopped)?),
+            Request::Vote(vote) => {
+                let is_witness = self.links.application.is_current();
+                let mut response = raft.vote(vote).await.map_err(stopped)?;
+                response.last_log_id = response.last_log_id.filter(|_| is_witness);
+                Answer::Vote(response)
+            }
             Request::PreVote(vote) => Answer::PreVote(raft.pre_vote(vote).await.map_err(stopped)?),
             Request::TransferLeader(request) => {
+                let term = request.from_leader().leader_id.term;
+                self.links.witnesses.record_transfer(sender, term);
                 let answer = raft.handle_transfer_leader(request).await;
                 Answer::TransferLeader(answer.map_err(stopped)?)
             }
             Request::Snapshot(chunk) => self.snapshot(sender, chunk).await?,
-            Request::Propose(command) => Answer::Propose(self.links.write(command).await),
+            Request::Propose(command) => {
+                Answer::Propose(self.links.write_if_accepted(command).await)
+            }
         })
+    }
+
+    /// Returns whether a legitimate leader has an entry of a later term where one is committed here. Raft rules this out, unless
+    /// the key servers that elected it were restored from snapshots.
+    fn contradicts_committed(&self, request: &AppendEntriesRequest<Types>) -> bool {
+        let Some(committed) = self.links.store.committed() else {
+            return false;
+        };
+        let entries = request.entries.iter().map(|entry| entry.log_id);
+        let mut ids = request.prev_log_id.into_iter().chain(entries);
+        ids.any(|id| id.index() <= committed.index() && id > committed)
+            && request.vote >= self.links.raft.metrics().borrow_watched().vote
     }
 
     /// Whether the group removed `sender` on purpose, as far as is known here.

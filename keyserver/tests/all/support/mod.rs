@@ -59,6 +59,14 @@ impl Journal {
 }
 
 impl Application for Journal {
+    fn is_current(&self) -> bool {
+        true
+    }
+
+    fn accepts_commands(&self, _term: u64) -> bool {
+        true
+    }
+
     async fn apply(
         &mut self,
         _index: u64,

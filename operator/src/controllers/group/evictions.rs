@@ -1,8 +1,9 @@
-//! Keeps evictions when all key servers lose their state: the status of the group remembers them.
+//! Keeps evictions when all key servers lose their state or are restored from snapshots: the status of the group remembers them.
 
 use crds::admin::client::ClientError;
 use crds::admin::error::ErrorCode;
 use crds::admin::request::EvictRequest;
+use crds::admin::status::GroupStatus;
 use crds::v1alpha1::EvictedStatus;
 
 use super::program::Primary;
@@ -12,15 +13,28 @@ use crate::error::{Asking as _, Error};
 const MOST: usize = 1_000;
 const LONGEST: usize = 1_024;
 
+/// Returns whether the key servers' state may lack evictions that `known` lists. Otherwise a missing one was admitted again.
+fn may_be_lost(known: &EvictedStatus, formation: &str, view: &GroupStatus) -> bool {
+    known.formation != formation
+        || known
+            .epoch
+            .is_some_and(|epoch| Ok(epoch) != i64::try_from(view.epoch))
+        || known.key_generation > i64::try_from(view.generation).ok()
+}
+
 impl Primary<'_> {
     /// Evicts again who was evicted before the key servers began again. `formation` names the state that they hold now.
-    pub(super) async fn restore_evictions(&self, formation: Option<&str>) -> Result<(), Error> {
+    pub(super) async fn restore_evictions(
+        &self,
+        formation: Option<&str>,
+        view: &GroupStatus,
+    ) -> Result<(), Error> {
         let status = self.group.status.as_ref();
         let known = status.and_then(|it| it.evicted.as_ref());
         let (Some(known), Some(formation)) = (known, formation) else {
             return Ok(());
         };
-        if known.formation == formation || known.identities.is_empty() {
+        if !may_be_lost(known, formation, view) || known.identities.is_empty() {
             return Ok(());
         }
         for member in known.identities.iter().cloned() {
@@ -30,7 +44,7 @@ impl Primary<'_> {
         tracing::info!(
             group = self.name,
             members = known.identities.len(),
-            "the key servers had lost their state; evicted members are evicted again"
+            "the key servers may have lost their state; evicted members are evicted again"
         );
         Ok(())
     }
@@ -39,12 +53,13 @@ impl Primary<'_> {
     pub(super) async fn evicted(
         &mut self,
         formation: Option<String>,
+        view: &GroupStatus,
     ) -> Result<Option<EvictedStatus>, Error> {
         let Some(formation) = formation else {
             return Ok(None);
         };
         if let Some(known) = self.memory.evicted.as_ref()
-            && known.formation == formation
+            && !may_be_lost(known, &formation, view)
         {
             return Ok(self.memory.evicted.clone());
         }
@@ -57,6 +72,8 @@ impl Primary<'_> {
         let identities = listed.into_iter().map(|identity| identity.exact);
         self.memory.evicted = Some(EvictedStatus {
             formation,
+            epoch: i64::try_from(view.epoch).ok(),
+            key_generation: i64::try_from(view.generation).ok(),
             identities: identities
                 .filter(|identity| identity.len() <= LONGEST)
                 .take(MOST)

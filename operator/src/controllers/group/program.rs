@@ -88,11 +88,13 @@ pub(super) async fn program(
     let server = observed.servers.get(&ordinal);
     let formation = server.and_then(|server| server.formation.clone());
     // Before members come that were evicted.
-    primary.restore_evictions(formation.as_deref()).await?;
+    primary
+        .restore_evictions(formation.as_deref(), &view)
+        .await?;
     done.signing_key_fault = primary.signing_key(&view).await?;
     done.handled_rekey_request = primary.rekey().await?;
     let listed = primary.rows(&view).await?;
-    done.evicted = primary.evicted(formation).await?;
+    done.evicted = primary.evicted(formation, &view).await?;
     done.rows = Some(primary.report_departures(listed).await);
     Ok(())
 }

@@ -17,6 +17,7 @@ use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::datagram::NAT_TRAVERSAL_PORT;
 use gikev2::exchange::delivery::Deletes;
 use gikev2::initiator::{NatTraversal, Refusal};
+use gikev2::rekey::{RESET_ACTIVATION_DELAY, RESET_MESSAGE_ID};
 use gikev2::wire::{Direction, GroupSecurityAssociation};
 
 use super::Membership;
@@ -194,6 +195,11 @@ impl Membership {
             teks.retain(|tek| keyed(tek.spi) || !self.knew(Spi(tek.spi.0)));
             self.as_change(now, terms::gsa(&policy, None), entropy)
         });
+        // A reset deletes all TEKs because a router might use them with its next Sender-ID. This member keeps them apart.
+        let reset = push.sequence == RESET_MESSAGE_ID && push.deletes.no_kek;
+        if reset {
+            self.reset_activation = Some(now + RESET_ACTIVATION_DELAY);
+        }
         let update = Update {
             message_id: push.sequence,
             gsa,
@@ -201,7 +207,7 @@ impl Membership {
             new_rekey_sa: push.new_kek.is_some(),
             deletes: Deletes {
                 data: push.deletes.teks,
-                all_data: push.deletes.all_teks,
+                all_data: push.deletes.all_teks && !reset,
                 excluded: push.deletes.no_kek,
             },
         };

@@ -61,6 +61,10 @@ impl Membership {
         let grace = self.policy.deactivation_delay.unwrap_or_default();
         let grace = (!std::mem::take(&mut self.made_anew)).then_some(grace);
         self.keys.retire_others(&candidates, now, grace);
+        self.keys.restage(&candidates, now);
+        let first_activation = candidates.iter().map(Candidate::activate_at).min();
+        let is_getvpn = self.policy.revision.is_some() || self.reset_activation.is_some();
+        let epoch_start = first_activation.filter(|at| *at > now && is_getvpn);
         let ids = registration.sender_ids().iter().copied();
         let senders = Senders {
             ids: ids.map(SenderId).collect(),
@@ -70,6 +74,18 @@ impl Membership {
         for candidate in candidates {
             self.keys.install(candidate, now);
         }
+        let was_waiting = self.awaited_activation.take().is_some();
+        if let Some(activation) = epoch_start {
+            self.keys.settle(self.policy.deactivation_delay);
+            let had_keys = self.keys.has_active(now) && !was_waiting;
+            self.keys
+                .start_epoch(now, activation, self.policy.deactivation_delay);
+            self.awaited_activation = (!had_keys).then_some(activation);
+        }
+        self.reset_received = false;
+        self.reset_activation = None;
+        self.registration_lost = false;
+        self.registration_check.schedule(now, entropy);
         let group_wide = registration.gsa().group_wide.as_ref();
         if let Some(milliseconds) = group_wide.and_then(|policy| policy.pseudotime_ms) {
             self.pseudotime.set(now, milliseconds);
@@ -122,7 +138,9 @@ impl Membership {
         }
         let delays = Delays {
             // Without a stated delay the SAs of a registration are those in use.
-            activation: Duration::ZERO,
+            activation: self
+                .reset_activation
+                .map_or(Duration::ZERO, |at| at.saturating_duration_since(now)),
             deactivation: policy.deactivation_delay.unwrap_or_default(),
         };
         let mut candidates = Vec::new();

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use gikev2::exchange::datagram::without_marker;
 use gikev2::exchange::delivery::Deletes;
 use gikev2::initiator::InbandRekey;
-use gikev2::rekey::RekeyError;
 use gikev2::rekey::receiver::Received;
+use gikev2::rekey::{RESET_MESSAGE_ID, RekeyError};
 use gikev2::wire::GroupSecurityAssociation;
 use gikev2::{Entropy, Secret};
 
@@ -93,7 +93,10 @@ impl Membership {
                     new_rekey_sa: accepted.new_rekey.is_some(),
                     deletes: accepted.deletes,
                 };
-                doubtful = pseudotime::is_doubtful(self.apply(now, update, entropy));
+                // A reset may follow a suspension of the key servers, and it does not state their time.
+                let reset = update.message_id == RESET_MESSAGE_ID;
+                self.reset_received |= reset;
+                doubtful = pseudotime::is_doubtful(self.apply(now, update, entropy)) || reset;
                 accepted.acknowledgement
             }
             Ok(Received::Duplicate { acknowledgement }) => {
@@ -227,6 +230,7 @@ impl Membership {
             self.register_soon(now, RegistrationReason::NewEpoch, entropy);
         }
         self.settle(now);
+        self.registration_check.handle_rekey(now, entropy);
         self.unknown_spi.interval = self.settings.timing.unknown_spi_interval;
         self.statistics.rekeys_accepted = self.statistics.rekeys_accepted.saturating_add(1);
         self.statistics.last_rekey = Some((accepted.message_id, now));

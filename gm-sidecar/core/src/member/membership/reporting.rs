@@ -14,7 +14,7 @@ impl Membership {
         let since = |at: Instant| now.saturating_duration_since(at).as_secs_f64();
         let group = self.data_plane_group();
         let (registered, statistics) = (self.registered.as_ref(), &self.statistics);
-        let admitted = self.is_registered() && !self.excluded;
+        let admitted = self.is_registered() && !self.excluded && !self.registration_lost;
         let failure = statistics.last_failure.map(FailureKind::label);
         let reason = match admitted {
             true if self.has_keys() => None,

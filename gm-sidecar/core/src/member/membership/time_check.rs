@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use gikev2::Entropy;
-use gikev2::exchange::datagram::{NAT_TRAVERSAL_PORT, without_marker};
+use gikev2::exchange::datagram::without_marker;
 
 use super::Membership;
 use super::protocol::Receiver;
@@ -50,10 +50,7 @@ impl Membership {
         let Some(registered) = &self.registered else {
             return;
         };
-        let (local, mut remote) = (registered.local, registered.key_server);
-        if local.port() == NAT_TRAVERSAL_PORT {
-            remote.set_port(NAT_TRAVERSAL_PORT);
-        }
+        let (local, remote) = registered.path_to(registered.key_server);
         self.ask_time(now, local, remote, entropy);
     }
 
@@ -116,7 +113,8 @@ impl Membership {
         };
         let corrected = self.pseudotime.correct(question.asked, now, milliseconds);
         self.time_question = None;
-        if let Some(correction) = corrected {
+        // The keys from before a reset keep their times, as they do at members that missed its message.
+        if let Some(correction) = corrected.filter(|_| !self.reset_received) {
             self.keys.correct(correction, now);
             self.list.correct(correction, now);
             self.settle(now);

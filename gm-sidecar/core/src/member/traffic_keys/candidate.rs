@@ -125,6 +125,7 @@ impl Candidate {
             received: receipt,
             activate_at: receipt + delay,
             ahead: None,
+            starts_epoch: false,
             expires,
             soft: soft_limit(receipt, expires, delays.deactivation, entropy),
             deleted: None,

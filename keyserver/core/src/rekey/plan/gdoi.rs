@@ -23,6 +23,7 @@ pub(super) fn build(
     group: &Group,
     associations: &Associations,
     rekey: &Rekey,
+    sequence: u32,
     shuts_out: bool,
     entropy: &mut dyn Entropy,
 ) -> Result<Option<Vec<u8>>, PlanError> {
@@ -55,7 +56,7 @@ pub(super) fn build(
         return Ok(None);
     }
     let message = PushMessage {
-        sequence: carrier.next_message_id.saturating_add(1),
+        sequence,
         deletes: &deletes,
         update: told.as_ref().map(|told| (&told.policy, &told.keys)),
     };

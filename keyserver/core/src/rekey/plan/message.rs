@@ -34,6 +34,7 @@ pub(super) fn build(
     group: &Group,
     associations: &Associations,
     rekey: &Rekey,
+    message_id: u32,
 ) -> Result<Vec<Vec<u8>>, PlanError> {
     let carrier = group.rekey_sa.as_ref().ok_or(PlanError::NotEstablished)?;
     let signing_key = group.signing_key.as_ref();
@@ -102,7 +103,7 @@ pub(super) fn build(
     }
     let message = RekeyMessage {
         spi: carrier.spi.into(),
-        message_id: carrier.next_message_id,
+        message_id,
         gsa: (!excludes_all).then_some(&gsa),
         keys: if excludes_all {
             KeyUpdate::default()

@@ -13,7 +13,37 @@ const TOGETHER_FRACTION: u64 = 20;
 /// … but never earlier than this, in milliseconds.
 const TOGETHER_MS: u64 = 1_000;
 
+/// A reset skips at least this many SPIs, and a random number below the spread besides.
+const MIN_SKIPPED_SPIS: usize = 1_024;
+const SKIPPED_SPIS_SPREAD: usize = 3_072;
+
 impl Draft<'_> {
+    /// Moves the SPI counter forward, so that new keys do not get the SPIs of keys that members received after the snapshot.
+    /// A member would have to drop such a key while others still send with it.
+    ///
+    /// Every release allocates SPIs only by adding keys. So this adds empty keys that have already expired.
+    pub(super) fn skip_spis(&mut self) {
+        let Some(slot) = self.group.associations.slots().next() else {
+            return;
+        };
+        // Keys of an address family that the association does not encrypt are not numbered.
+        let encrypts_ipv6 = slot.association.chains.contains_key(&6);
+        let mut random = [0; 2];
+        self.entropy.fill(&mut random);
+        let extra = usize::from(u16::from_be_bytes(random)) % SKIPPED_SPIS_SPREAD;
+        let skipped = self.spis.by_ref().take(MIN_SKIPPED_SPIS + extra);
+        self.rekey
+            .traffic_keys
+            .extend(skipped.map(|spi| NewTrafficKey {
+                association: slot.association.number,
+                family: if encrypts_ipv6 { 4 } else { 6 },
+                spi,
+                keying_material: SecretBytes::new(Vec::new()),
+                activates: LogTime::ZERO,
+                ends: LogTime::ZERO.plus_millis(1),
+            }));
+    }
+
     /// A first key that activates `delay_ms` from now and staged ones after it, for the associations in force that `wanted`
     /// picks by number.
     pub(super) fn begin_chains(

@@ -1,0 +1,125 @@
+//! Checks regularly that the key servers still know this member and that it has missed no rekey.
+//!
+//! Key servers that lost their volumes, or were restored from snapshots, cannot contact a member that they do not know.
+//! Without this check it would use its keys until they expire, and an eviction would not affect it. Silence changes nothing:
+//! members keep their keys while no key server can be reached.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use gikev2::Entropy;
+use gikev2::exchange::datagram::without_marker;
+use gikev2::rekey::REGISTRATION_CHECK_INTERVAL;
+use gikev2::rekey::time::CheckResponse;
+
+use super::Membership;
+use super::protocol::Receiver;
+use crate::member::event::{MemberEventKind, RegistrationReason};
+use crate::member::jitter;
+
+/// Time to wait for a response before the next key server is tried.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// An attacker on the path can forge the response that causes a registration. After this many without a rekey in between,
+/// each one doubles the interval.
+const FREE_REGISTRATIONS: u32 = 3;
+/// The interval grows to 80 seconds at most.
+const MAX_DOUBLINGS: u32 = 3;
+
+/// State of the checks of one membership.
+#[derive(Debug, Default)]
+pub(super) struct RegistrationCheck {
+    /// Time of the next request.
+    pub(super) due: Option<Instant>,
+    /// Random number of the last request, until it has a response.
+    nonce: Option<u64>,
+    /// Index of the key server to try first, among the configured ones.
+    first: usize,
+    /// Key servers that did not respond in this round.
+    silent: usize,
+    /// Registrations that checks have caused since the last rekey.
+    registrations: u32,
+}
+
+impl RegistrationCheck {
+    /// Starts the next round after the interval, less a random part that keeps members apart.
+    pub(super) fn schedule(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        let doublings = self.registrations.saturating_sub(FREE_REGISTRATIONS);
+        let interval = REGISTRATION_CHECK_INTERVAL * (1 << doublings.min(MAX_DOUBLINGS));
+        self.due = Some(now + interval - jitter::up_to(interval / 4, entropy));
+        self.nonce = None;
+        self.silent = 0;
+    }
+
+    /// Records an authentic rekey, which makes a check unnecessary for now.
+    pub(super) fn handle_rekey(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        self.registrations = 0;
+        if self.due.is_some() {
+            self.schedule(now, entropy);
+        }
+    }
+}
+
+impl Membership {
+    /// Sends the request that is due, if any.
+    pub(super) fn check_registered(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        let check = &mut self.registration_check;
+        if check.due.take_if(|due| *due <= now).is_none() {
+            return;
+        }
+        let (Some(registered), Some(Receiver::GIkev2(receiver))) =
+            (&self.registered, &self.receiver)
+        else {
+            return;
+        };
+        let mut key_servers = vec![registered.key_server];
+        key_servers.extend(self.settings.key_servers.iter().filter(|other| {
+            **other != registered.key_server && other.is_ipv4() == registered.local.is_ipv4()
+        }));
+        check.silent += usize::from(check.nonce.is_some());
+        // A member that is about to register learns the same from that.
+        if check.silent >= key_servers.len() || self.next_attempt.is_some() {
+            return check.schedule(now, entropy);
+        }
+        let mut nonce = [0; 8];
+        entropy.fill(&mut nonce);
+        let nonce = u64::from_be_bytes(nonce);
+        let Some(request) = receiver.check_registration(nonce) else {
+            return;
+        };
+        check.nonce = Some(nonce);
+        check.due = Some(now + RESPONSE_TIMEOUT);
+        let key_server = key_servers[(check.first + check.silent) % key_servers.len()];
+        let (local, remote) = registered.path_to(key_server);
+        self.send(local, remote, request);
+    }
+
+    /// Handles a datagram that may be the response to the last request.
+    pub(in crate::member) fn handle_check_response(
+        &mut self,
+        now: Instant,
+        local: SocketAddr,
+        remote: SocketAddr,
+        datagram: &[u8],
+        entropy: &mut dyn Entropy,
+    ) {
+        let check = &mut self.registration_check;
+        let (Some(nonce), Some(Receiver::GIkev2(receiver))) = (check.nonce, &self.receiver) else {
+            return;
+        };
+        let message = without_marker(local, remote, datagram);
+        let Some(response) = message.and_then(|it| receiver.read_check_response(nonce, it)) else {
+            return;
+        };
+        check.first += check.silent;
+        let lost = response == CheckResponse::RegisterAgain;
+        check.registrations = check.registrations.saturating_add(lost.into());
+        check.schedule(now, entropy);
+        if lost {
+            self.registration_lost = true;
+            self.events
+                .push_back(MemberEventKind::RegistrationLost { key_server: remote });
+            self.request_registration(now, RegistrationReason::RegistrationLost, Duration::ZERO);
+        }
+    }
+}

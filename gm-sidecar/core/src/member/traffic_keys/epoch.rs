@@ -1,0 +1,99 @@
+//! The change from the keys of one epoch to those of the next.
+//!
+//! Members keep sending with the old keys until the new ones activate. The key servers may no longer know the old keys, so the
+//! member ends them by itself.
+
+use std::time::{Duration, Instant};
+
+use super::{Candidate, TrafficKey, TrafficKeys};
+
+impl TrafficKeys {
+    /// Prepares for an epoch whose first keys activate at `activation`. Call [`Self::settle`] afterwards.
+    ///
+    /// Where the old keys do not last until then, the new ones are used early: receivers accept a key as soon as they have it.
+    /// The SPIs of expired keys are forgotten, because key servers that were restored from a snapshot may allocate them again.
+    pub(in crate::member) fn start_epoch(
+        &mut self,
+        now: Instant,
+        activation: Instant,
+        deactivation_delay: Option<Duration>,
+    ) {
+        self.past.clear();
+        for key in &mut self.keys {
+            // Other members may never have received an epoch that was replaced before it began.
+            if key.starts_epoch && key.deleted.is_some() && key.activate_at > now {
+                key.retired = Some(now);
+            }
+        }
+        self.settle(deactivation_delay);
+        for index in 0..self.keys.len() {
+            let key = &self.keys[index];
+            if key.activate_at != activation {
+                continue;
+            }
+            let is_earlier =
+                |old: &&TrafficKey| old.lineage() == key.lineage() && old.activate_at < activation;
+            let ends = self
+                .keys
+                .iter()
+                .filter(is_earlier)
+                .map(|old| old.last_use(deactivation_delay));
+            let end = ends.fold(now, Instant::max);
+            self.keys[index].ahead = (end < activation).then_some(end);
+            self.keys[index].starts_epoch = true;
+        }
+    }
+
+    /// Makes keys staged again if a registration returns to a key before them, as after the key servers were suspended.
+    /// Otherwise that earlier key would count as their successor, and they would be gone when the group reaches them.
+    pub(in crate::member) fn restage(&mut self, named: &[Candidate], now: Instant) {
+        for earlier in named.iter().filter(|it| it.activate_at() <= now) {
+            if self.contains(earlier.spi()) {
+                continue;
+            }
+            for later in named
+                .iter()
+                .filter(|it| it.0.lineage() == earlier.0.lineage())
+            {
+                let known = self.keys.iter_mut().find(|key| key.spi == later.spi());
+                if let Some(known) = known.filter(|_| later.activate_at() > now) {
+                    known.activate_at = later.activate_at();
+                }
+            }
+        }
+    }
+
+    /// Retires each staged key of an old epoch that would activate after a newer key, such as the one that follows an eviction.
+    pub(super) fn retire_overtaken(&mut self, deactivation_delay: Duration) {
+        for index in 0..self.keys.len() {
+            let old = &self.keys[index];
+            if old.deleted.is_none() || !old.will_be_used() {
+                continue;
+            }
+            let overtakes = |new: &&TrafficKey| {
+                new.lineage() == old.lineage()
+                    && new.deleted.is_none()
+                    && new.received > old.received
+                    && new.activate_at < old.activate_at
+            };
+            let overtaken = self
+                .keys
+                .iter()
+                .filter(overtakes)
+                .map(|new| new.activate_at)
+                .min();
+            if let Some(at) = overtaken {
+                self.keys[index].retired = Some(at);
+                self.keys[index].delete(at + deactivation_delay);
+            }
+        }
+    }
+}
+
+impl TrafficKey {
+    /// Returns until when packets can be sent with this key so that receivers still accept them for `deactivation_delay`.
+    fn last_use(&self, deactivation_delay: Option<Duration>) -> Instant {
+        let margin = deactivation_delay.and_then(|delay| self.delete_at.checked_sub(delay));
+        margin.map_or(self.stop_sending_at, |at| at.min(self.stop_sending_at))
+    }
+}

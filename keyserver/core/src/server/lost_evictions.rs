@@ -1,0 +1,97 @@
+//! Repeats evictions that the other key servers lost because they were restored from snapshots (ADR 16).
+//!
+//! The key server that still knew them has discarded its log and joined the others. It proposes the evictions itself,
+//! whether or not it is the primary.
+
+use std::time::Instant;
+
+use gikev2::Entropy;
+use serde::{Deserialize, Serialize};
+
+use super::KeyServer;
+use crate::audit::AuditEvent;
+use crate::identity::MemberIdentity;
+use crate::rekey::plan::Change;
+use crate::state::command::{Action, CommandKey};
+
+/// An identity that is evicted from a group.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Eviction {
+    /// Name of the group.
+    pub group: String,
+    pub identity: MemberIdentity,
+}
+
+/// Evictions that the replicated state may lack.
+#[derive(Debug, Default)]
+pub(super) struct LostEvictions {
+    pending: Vec<Eviction>,
+    in_flight: Option<CommandKey>,
+}
+
+impl KeyServer {
+    /// Returns every eviction that this key server knows, including those that it has yet to repeat.
+    pub fn evictions(&self) -> Vec<Eviction> {
+        let mut all = self.lost_evictions.pending.clone();
+        for group in self.state.groups().values() {
+            all.extend(group.members.evicted().iter().map(|identity| Eviction {
+                group: group.policy.name.clone(),
+                identity: identity.clone(),
+            }));
+        }
+        all.sort();
+        all.dedup();
+        all
+    }
+
+    /// Evicts these identities again, once this key server is current, unless the replicated state has evicted them.
+    pub fn restore_evictions(&mut self, evictions: Vec<Eviction>) {
+        self.lost_evictions.pending = evictions;
+    }
+
+    /// Returns whether the work of [`Self::restore_evictions`] is unfinished.
+    pub fn is_restoring_evictions(&self) -> bool {
+        !self.lost_evictions.pending.is_empty()
+    }
+
+    /// Proposes the next step of the next lost eviction.
+    pub(super) fn repeat_lost_evictions(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        let lost = &mut self.lost_evictions;
+        let in_flight = lost.in_flight.as_ref();
+        if !self.current || in_flight.is_some_and(|key| self.proposals.contains(key)) {
+            return;
+        }
+        lost.pending.retain(|eviction| {
+            let group = self.state.group_named(&eviction.group);
+            group.is_some_and(|(_, group)| !group.members.evicted().contains(&eviction.identity))
+        });
+        let Some(Eviction { group, identity }) = lost.pending.first().cloned() else {
+            return;
+        };
+        let state = self.state.group_named(&group);
+        let Some((group_id, state)) = state.filter(|(_, state)| state.accepts_changes()) else {
+            return;
+        };
+        if state.members.by_identity(&identity).is_none() {
+            let key = self.record_absent(now, group_id, identity, entropy);
+            self.lost_evictions.in_flight = Some(key);
+            return;
+        }
+        let name = identity.to_string();
+        let change = Change::Evict { identity };
+        match self.planner(now, group_id).plan(&change, entropy) {
+            Ok(None) => {}
+            Ok(Some(rekey)) => {
+                let key = self.propose(now, Action::Rekey(Box::new(rekey)), entropy);
+                self.lost_evictions.in_flight = Some(key);
+                self.audit.push_back(AuditEvent::EvictionRepeated {
+                    group,
+                    identity: name,
+                });
+            }
+            Err(error) => self
+                .audit
+                .push_back(AuditEvent::PlanFailed { group, error }),
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Decides whether a new leader is known to hold every committed entry (ADR 16).
+//!
+//! Raft guarantees this only if no voter's disk went back in time. A key server that has just started cannot rule that out for
+//! its own disk, so it still votes but is no witness. It shows this by omitting its last log ID from its vote response,
+//! a field that Raft does not need. The leader holds every committed entry if each majority contains a witness.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::join_all;
+use openraft::async_runtime::WatchReceiver;
+use openraft::raft::{VoteRequest, VoteResponse};
+use tokio::sync::watch;
+
+use super::consensus::Links;
+use super::state_machine::Application;
+use super::transport::{Answer, Lane, Request};
+use crate::raft_types::{NodeId, Types, Vote};
+
+/// The responses to this node's last election; clones share them.
+#[derive(Clone, Default)]
+pub struct Witnesses(watch::Sender<Election>);
+
+#[derive(Default)]
+struct Election {
+    term: u64,
+    /// Whether each voter is a witness, once its request has a response or has failed.
+    voters: BTreeMap<NodeId, bool>,
+    /// The leader that transferred its leadership to this node, with its term. It had sent its whole log.
+    transfer: Option<(NodeId, u64)>,
+}
+
+impl Witnesses {
+    /// Records how `voter` responded to the vote request for `term`; `None` if it did not.
+    pub(super) fn record(&self, term: u64, voter: NodeId, response: Option<&VoteResponse<Types>>) {
+        let witness = response.is_some_and(|it| it.vote_granted && it.last_log_id.is_some());
+        self.0.send_modify(|election| {
+            if term > election.term {
+                election.term = term;
+                election.voters.clear();
+            }
+            if term == election.term {
+                election.voters.insert(voter, witness);
+            }
+        });
+    }
+
+    /// Records that the leader of `term` transfers its leadership.
+    pub(super) fn record_transfer(&self, leader: NodeId, term: u64) {
+        self.0
+            .send_modify(|election| election.transfer = Some((leader, term)));
+    }
+}
+
+impl<A: Application> Links<A> {
+    /// Returns whether witnesses elected this node for `term`. Waits briefly for votes that the election did not need.
+    pub(super) async fn is_elected_by_witnesses(&self, term: u64) -> bool {
+        let voters = self.voter_sets();
+        let own = self.store.node_id();
+        let enough = |election: &Election| {
+            let is_witness = |id: NodeId| {
+                election.term == term && election.voters.get(&id).is_some_and(|witness| *witness)
+            };
+            let transfer = election.transfer;
+            transfer.is_some_and(|(from, of)| of.checked_add(1) == Some(term) && is_witness(from))
+                || self.has_witnesses(&voters, is_witness)
+        };
+        let complete = |election: &Election| {
+            let mut others = voters.iter().flatten().filter(|id| **id != own);
+            others.all(|id| election.term == term && election.voters.contains_key(id))
+        };
+        let mut election = self.witnesses.0.subscribe();
+        let decided = election.wait_for(|election| enough(election) || complete(election));
+        let decided = tokio::time::timeout(self.timing.heartbeat, decided).await;
+        matches!(decided, Ok(Ok(election)) if enough(&election))
+    }
+
+    /// Returns whether witnesses still follow this node, which lost its majority and regained it within `term`. Restored voters
+    /// may have forgotten another leader that they elected in between.
+    pub(super) async fn is_followed_by_witnesses(&self, term: u64) -> bool {
+        let own = self.store.node_id();
+        let membership = self
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
+        let others = membership.nodes().filter(|(id, _)| **id != own);
+        let responses = others.map(async |(&id, node)| {
+            // A follower rejects this request without changing anything.
+            let request = Request::Vote(VoteRequest::new(Vote::new(term, own), None));
+            let (address, timeout) = (&node.raft_address, self.timing.election_minimum);
+            let response = self
+                .peers
+                .call(address, Lane::Control, id, request, timeout);
+            let Ok(Answer::Vote(response)) = response.await else {
+                return None;
+            };
+            let follows = response.vote == Vote::new_committed(term, own);
+            (follows && response.last_log_id.is_some()).then_some(id)
+        });
+        let witnesses: Vec<NodeId> = join_all(responses).await.into_iter().flatten().collect();
+        self.has_witnesses(&self.voter_sets(), |id| witnesses.contains(&id))
+    }
+
+    /// Returns the voters: one set, or two while the membership changes.
+    fn voter_sets(&self) -> Vec<BTreeSet<NodeId>> {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.membership_config.get_joint_config().clone()
+    }
+
+    fn has_witnesses(
+        &self,
+        sets: &[BTreeSet<NodeId>],
+        is_witness: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let (own, current) = (self.store.node_id(), self.application.is_current());
+        sets.iter().all(|voters| {
+            let witnesses = voters
+                .iter()
+                .filter(|&&id| if id == own { current } else { is_witness(id) });
+            keyserver_core::cooperation::in_every_majority(witnesses.count(), voters.len())
+        })
+    }
+}

@@ -1,0 +1,59 @@
+//! Detects that this virtual machine was cloned, or restored from a snapshot with its memory.
+//!
+//! Linux 6.8 and later send a uevent when the hypervisor changes the machine's generation ID.
+
+use std::io;
+
+use netlink_sys::protocols::NETLINK_KOBJECT_UEVENT;
+use netlink_sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
+use nix::errno::Errno;
+
+/// The netlink group to which the kernel sends uevents.
+const KERNEL_EVENTS: u32 = 1;
+
+/// The variable that marks the uevent of a new generation.
+const NEW_GENERATION: &[u8] = b"NEW_VMGENID=1";
+
+/// A subscription to the kernel's uevents.
+pub struct VmGeneration(Option<TokioSocket>);
+
+impl VmGeneration {
+    /// Subscribes, or logs a warning if that is not possible. Needs a tokio runtime.
+    pub fn watch() -> Self {
+        Self(subscribe().inspect_err(warn).ok())
+    }
+
+    /// Completes when the machine has a new generation ID. Cancel-safe.
+    pub async fn changed(&mut self) {
+        while let Some(socket) = &self.0 {
+            let mut event = Vec::with_capacity(4096);
+            match socket.recv(&mut event).await {
+                // A uevent consists of its name and its variables, each terminated by a zero byte.
+                Ok(()) => {
+                    let mut variables = event.split(|byte| *byte == 0);
+                    if variables.any(|variable| variable == NEW_GENERATION) {
+                        return;
+                    }
+                }
+                // The socket overflowed.
+                Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {}
+                Err(error) => {
+                    warn(&error);
+                    self.0 = None;
+                }
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+fn subscribe() -> io::Result<TokioSocket> {
+    let mut socket = TokioSocket::new(NETLINK_KOBJECT_UEVENT)?;
+    let events = SocketAddr::new(0, KERNEL_EVENTS);
+    socket.socket_mut().bind(&events)?;
+    Ok(socket)
+}
+
+fn warn(error: &io::Error) {
+    tracing::warn!(%error, "snapshots and clones of this machine are detected late");
+}

@@ -1,0 +1,30 @@
+//! Searches the memory of another process.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+
+/// Counts the occurrences of `bytes` in the writable memory of the process `pid`. Needs root.
+pub fn copies_in_memory(pid: u32, bytes: &[u8]) -> io::Result<usize> {
+    let memory = File::open(format!("/proc/{pid}/mem"))?;
+    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))?;
+    let writable = maps.lines().filter_map(|line| {
+        let (range, rest) = line.split_once(' ')?;
+        let (from, to) = range.split_once('-')?;
+        let number = |text| u64::from_str_radix(text, 16).ok();
+        let (from, to) = (number(from)?, number(to)?);
+        let length = usize::try_from(to - from).ok()?;
+        rest.starts_with("rw").then_some((from, length))
+    });
+    let count = |(from, length)| {
+        let mut all = vec![0; length];
+        // A mapping may be gone by now, or not be readable.
+        let read = memory.read_at(&mut all, from).unwrap_or(0);
+        let places = all[..read].iter().enumerate();
+        let found = places.filter(|(place, byte)| {
+            Some(*byte) == bytes.first() && all[*place..].starts_with(bytes)
+        });
+        found.count()
+    };
+    Ok(writable.map(count).sum())
+}
