@@ -1,6 +1,7 @@
 //! Runs one command of the command line.
 
 mod cluster;
+mod delivery;
 mod import;
 #[cfg(target_os = "linux")]
 mod lab;

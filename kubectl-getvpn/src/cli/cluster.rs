@@ -53,7 +53,7 @@ pub enum ClusterCommand {
     /// List traffic keys without the keys, as `show crypto gdoi ks policy` does
     #[command(visible_alias = "tek")]
     Sa(Listing),
-    /// Rekey a group now, as `crypto gdoi ks rekey` does
+    /// Rekey a group now, as `crypto gdoi ks rekey` does; exit code 3 if no member confirms
     #[command(
         after_help = "Examples:\n  kubectl getvpn rekey wan                the staged key becomes current now\n  kubectl getvpn rekey wan --replace      all keys are replaced, old ones are deleted"
     )]
@@ -71,7 +71,7 @@ pub enum ClusterCommand {
         #[arg(long)]
         dry_run: bool,
     },
-    /// Evict a member: it gets no new keys and cannot register until it is admitted again
+    /// Evict a member: it gets no new keys and cannot register until it is admitted again; exit code 3 if no other member confirms
     #[command(after_help = "Example:\n  kubectl getvpn evict wan FQDN:web-0.shop.member.getvpn")]
     Evict {
         /// The group

@@ -12,7 +12,7 @@ mod signing_key;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
-use crds::admin::request::{AdmitRequest, EvictRequest, RekeyRequest};
+use crds::admin::request::{AdmitRequest, EvictRequest, RekeyAccepted, RekeyRequest};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
 use kube::ResourceExt;
@@ -22,6 +22,7 @@ use operator_core::names;
 pub(crate) use self::complete::names;
 use self::list::List;
 use super::Failure;
+use super::delivery::{Delivery, POLL_INTERVAL};
 use crate::cli::{ClusterArguments, ClusterCommand, Listing, MemberCommand, Output};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
@@ -202,7 +203,7 @@ impl Session {
             accepted.generation,
             accepted.members
         );
-        Ok(ExitCode::SUCCESS)
+        confirm(&servers, group, accepted).await
     }
 
     async fn evict(&self, group: &str, member: String) -> Result<ExitCode, Failure> {
@@ -223,7 +224,7 @@ impl Session {
             request.member,
             accepted.members
         );
-        Ok(ExitCode::SUCCESS)
+        confirm(&servers, group, accepted).await
     }
 
     async fn admit(&self, group: &str, member: String) -> Result<ExitCode, Failure> {
@@ -282,4 +283,22 @@ impl Session {
         say_text!("{}", whole(self.output, &file));
         Ok(ExitCode::SUCCESS)
     }
+}
+
+/// Waits for members to confirm a rekey, and reports how many did.
+async fn confirm(
+    servers: &KeyServers,
+    group: &str,
+    accepted: RekeyAccepted,
+) -> Result<ExitCode, Failure> {
+    let started = servers.ask(async |client| Delivery::start(client, group, &accepted).await);
+    let mut delivery = started.await?;
+    while delivery.is_pending() {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        // A key server that does not respond adds no confirmations.
+        for (_, status) in servers.statuses().await {
+            status.iter().for_each(|status| delivery.observe(status));
+        }
+    }
+    Ok(delivery.report()?)
 }

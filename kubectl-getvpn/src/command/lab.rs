@@ -9,11 +9,12 @@ use std::path::Path;
 use std::process::{Command as Program, ExitCode};
 use std::time::Duration;
 
-use crds::admin::request::RekeyRequest;
+use crds::admin::request::{RekeyAccepted, RekeyRequest};
 
 use capture::capture;
 use membership::{admit, evict};
 
+use super::delivery::{Delivery, POLL_INTERVAL};
 use super::verdict;
 use crate::cli::{LabCommand, Output, Which};
 use testbed::admin::Admin;
@@ -282,7 +283,21 @@ fn rekey(lab: &Lab, group: Option<String>, replace: bool) -> Result<ExitCode, La
         accepted.generation,
         accepted.members
     );
-    Ok(ExitCode::SUCCESS)
+    confirm(lab, &group, accepted)
+}
+
+/// Waits for members to confirm a rekey, and reports how many did.
+fn confirm(lab: &Lab, group: &str, accepted: RekeyAccepted) -> Result<ExitCode, LabError> {
+    let mut delivery = Admin::new(lab.lab_name())?.group_call(lab, group, async |client| {
+        Delivery::start(client, group, &accepted).await
+    })?;
+    while delivery.is_pending() {
+        std::thread::sleep(POLL_INTERVAL);
+        if let Some(primary) = node_control::primary(lab, group)? {
+            delivery.observe(&primary);
+        }
+    }
+    delivery.report()
 }
 
 /// Leaves the process to `tail`; comes back only when that cannot be.

@@ -49,6 +49,7 @@ pub(super) fn evict(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
         member: node.identity.clone(),
     };
     let admin = Admin::new(lab.lab_name())?;
+    let mut code = ExitCode::SUCCESS;
     for group in &node.groups {
         let accepted = admin.group_call(lab, group, async |client| {
             client.evict(group, &request).await
@@ -57,6 +58,10 @@ pub(super) fn evict(lab: &Lab, name: &str) -> Result<ExitCode, LabError> {
             "{name} is evicted from {group}; {} members get new keys",
             accepted.members
         );
+        let confirmed = super::confirm(lab, group, accepted)?;
+        if confirmed != ExitCode::SUCCESS {
+            code = confirmed;
+        }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(code)
 }

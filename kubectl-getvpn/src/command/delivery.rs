@@ -1,0 +1,102 @@
+//! Reports how many members confirmed a rekey or an eviction. A commit alone does not show that it reached anybody.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use crds::admin::client::{Client, ClientError};
+use crds::admin::request::RekeyAccepted;
+use crds::admin::status::ServerStatus;
+use crds::policy::RekeyTransport;
+use testbed::error::LabError;
+
+use super::verdict;
+
+/// Time between two requests for the progress.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a command waits for confirmations. The key server keeps retransmitting afterwards.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The progress of one rekey.
+pub(super) struct Delivery {
+    group: String,
+    accepted: RekeyAccepted,
+    /// Members that never confirm: third-party ones, or all when rekeys use multicast.
+    unable: u32,
+    confirmed: u32,
+    deadline: Instant,
+}
+
+impl Delivery {
+    /// Starts to follow the rekey that the key servers have `accepted`.
+    pub(super) async fn start(
+        client: &Client,
+        group: &str,
+        accepted: &RekeyAccepted,
+    ) -> Result<Self, ClientError> {
+        let multicast = client.policy(group).await?.rekey.transport != RekeyTransport::Unicast;
+        let members = client.members(group).await?;
+        let unable = members
+            .iter()
+            .filter(|member| multicast || !member.acknowledges);
+        Ok(Self {
+            group: group.to_owned(),
+            accepted: accepted.clone(),
+            unable: u32::try_from(unable.count())
+                .unwrap_or(u32::MAX)
+                .min(accepted.members),
+            confirmed: 0,
+            deadline: runtime::clock::now() + TIMEOUT,
+        })
+    }
+
+    /// Updates the progress from the status of a key server.
+    pub(super) fn observe(&mut self, server: &ServerStatus) {
+        let mut groups = server.groups.iter();
+        let group =
+            groups.find(|it| it.name == self.group && it.generation >= self.accepted.generation);
+        // An eviction takes effect with its second rekey, which replaces the traffic keys.
+        let rekey = group.and_then(|it| it.last_rekey.as_ref());
+        let Some(rekey) = rekey.filter(|it| it.reason != "Eviction") else {
+            return;
+        };
+        // After the delivery, the count includes the members that were not expected to confirm.
+        let assumed = if rekey.complete { self.unable } else { 0 };
+        let confirmed = rekey.acknowledged.unwrap_or(0).saturating_sub(assumed);
+        self.confirmed = self.confirmed.max(confirmed).min(self.expected());
+    }
+
+    /// Returns whether more confirmations are worth waiting for.
+    pub(super) fn is_pending(&self) -> bool {
+        self.confirmed < self.expected() && runtime::clock::now() < self.deadline
+    }
+
+    fn expected(&self) -> u32 {
+        self.accepted.members - self.unable
+    }
+
+    /// Prints the result. The exit code is 3 if members were expected to confirm and none did.
+    pub(super) fn report(&self) -> Result<ExitCode, LabError> {
+        let (group, members, confirmed) = (&self.group, self.accepted.members, self.confirmed);
+        say!("{confirmed} of {members} members confirmed the new keys");
+        if members == 0 {
+            runtime::complain!(
+                "warning: no member of {group} was sent new keys; members that still run keep their keys until they register again"
+            );
+        }
+        if self.unable > 0 {
+            runtime::complain!(
+                "warning: {} members cannot confirm, because rekeys use multicast or the members do not send acknowledgements",
+                self.unable
+            );
+        }
+        let missing = self.expected() - confirmed;
+        if missing > 0 {
+            runtime::complain!(
+                "warning: {missing} members did not confirm within {} s and may still accept the old keys; the member list of {group} \
+                 names them, and the primary key server logs send errors",
+                TIMEOUT.as_secs()
+            );
+        }
+        Ok(verdict(confirmed > 0 || missing == 0))
+    }
+}
