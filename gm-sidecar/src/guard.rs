@@ -11,8 +11,10 @@ mod counters;
 mod events;
 mod fragments;
 mod icmp_errors;
+mod matches;
 pub(crate) mod raw_sockets;
 mod ruleset;
+mod translated;
 mod translation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,11 +29,12 @@ use crate::netfilter::lacks_table;
 
 pub use clear::{ClearSource, ClearSources};
 pub use events::{Change, RuleEvents};
-pub use translation::keep_addresses;
+pub use translation::{has_legacy_nat, keep_addresses};
 
 pub(crate) use fragments::{
     are_marked as fragments_are_marked, diversion_mark, mark as fragment_mark,
 };
+pub(crate) use translated::mark as translated_mark;
 
 /// Beginning of the names of counters of packets that may be clear.
 const BYPASS: &str = "bypass_";
@@ -61,6 +64,8 @@ pub struct Guard {
     /// Where others may set our mark, too, by NET_RAW: the ports of the key servers. The mark then frees only ESP and what
     /// goes to these ports and to the operator.
     pub confined: Option<BTreeSet<u16>>,
+    /// Whether other programs have NAT rules. Packets are then checked on both sides of NAT.
+    pub host_translates: bool,
 }
 
 /// Why the rules could not be changed or read.
@@ -249,14 +254,23 @@ pub(crate) enum TableFamily {
 
 /// Removes a table, if there is one.
 pub(crate) fn remove_table(family: TableFamily, name: &str) -> Result<(), GuardError> {
-    let (number, word) = match family {
-        TableFamily::Inet => (NetfilterProtoFamily::Inet, "inet"),
-        TableFamily::Netdev => (NetfilterProtoFamily::NetDev, "netdev"),
-    };
-    if lacks_table(number, name) {
+    if !has_table(family, name) {
         return Ok(());
     }
+    let word = match family {
+        TableFamily::Inet => "inet",
+        TableFamily::Netdev => "netdev",
+    };
     commit(&without(word, name))
+}
+
+/// Returns `false` if the kernel says that there is no such table.
+pub(crate) fn has_table(family: TableFamily, name: &str) -> bool {
+    let family = match family {
+        TableFamily::Inet => NetfilterProtoFamily::Inet,
+        TableFamily::Netdev => NetfilterProtoFamily::NetDev,
+    };
+    !lacks_table(family, name)
 }
 
 /// The beginning of a transaction that removes a table or makes it anew. Declaring it first makes the deletion succeed whether or not

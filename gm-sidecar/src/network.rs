@@ -11,10 +11,12 @@ mod error;
 mod events;
 mod forwarded_registrations;
 mod interface_address;
+mod interfaces;
 mod kernel;
 mod known_sources;
 mod multicast;
 mod routing_plan;
+mod stacked;
 mod succession;
 mod sysctl;
 mod transit;
@@ -35,6 +37,7 @@ use routing_plan::{Host, Names, Route, RouteKind, RoutingPlan, Rule};
 pub use error::NetworkError;
 pub use events::NetworkEvents;
 pub use multicast::MulticastMirror;
+pub use stacked::Stacked;
 pub use succession::Position;
 pub use tunnels::{check_interfaces, other_tunnels};
 
@@ -133,60 +136,6 @@ impl Network {
             inherited: true,
             succeeds: false,
             relaxed: Vec::new(),
-        })
-    }
-
-    /// Largest packet, in octets, that every protected interface carries.
-    /// Errors: [`NetworkError`] when an interface has gone.
-    pub async fn link_mtu(&self) -> Result<u16, NetworkError> {
-        let mut smallest = u16::MAX;
-        for interface in &self.names.interfaces {
-            let mtu = self.kernel.mtu_of(interface).await?;
-            smallest = smallest.min(u16::try_from(mtu).unwrap_or(u16::MAX));
-        }
-        Ok(smallest)
-    }
-
-    /// Interface index of the first protected interface, where encrypted multicast leaves.
-    /// Errors: [`NetworkError`] when the interface has gone.
-    pub async fn first_interface_index(&self) -> Result<u32, NetworkError> {
-        match self.names.interfaces.first() {
-            Some(interface) => self.kernel.index_of(interface).await,
-            None => Ok(0),
-        }
-    }
-
-    /// Indices of the protected interfaces, in the order of the configuration.
-    pub async fn interface_indices(&self) -> Result<Vec<u32>, NetworkError> {
-        self.kernel.indices_of(&self.names.interfaces).await
-    }
-
-    /// Protected interfaces that carry no multicast, so that no rekey by multicast can arrive there.
-    pub async fn without_multicast(&self) -> Result<Vec<String>, NetworkError> {
-        let mut without = Vec::new();
-        for interface in &self.names.interfaces {
-            if !self.kernel.carries_multicast(interface).await? {
-                without.push(interface.clone());
-            }
-        }
-        Ok(without)
-    }
-
-    /// Our own address from which `remote` is asked: that of the interface `from`, else the one that the ordinary routes
-    /// choose.
-    /// Errors: [`NetworkError`] when the interface has none or is not there, or there is no route.
-    pub async fn source_towards(
-        &self,
-        remote: IpAddr,
-        from: Option<&str>,
-    ) -> Result<IpAddr, NetworkError> {
-        let Some(interface) = from else {
-            return self.kernel.source_towards(remote, self.names.mark).await;
-        };
-        let known = self.kernel.addresses_of(interface).await?;
-        interface_address::address_towards(&known, remote).ok_or_else(|| NetworkError::NoAddress {
-            interface: interface.to_owned(),
-            remote,
         })
     }
 

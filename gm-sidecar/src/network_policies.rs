@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use crds::member_config::network_policies::{Allowed, AllowedPorts, NetworkPolicies};
 use ipnet::IpNet;
 
-use crate::guard::{GuardError, TableFamily, commit, remove_table, without};
+use crate::guard::{GuardError, TableFamily, commit, has_table, remove_table, without};
 use crate::services;
 
 /// Puts `policies` in force in place of those before; with none, nothing is limited.
@@ -28,6 +28,11 @@ pub(crate) fn remove(member: &str) -> Result<(), GuardError> {
     remove_table(TableFamily::Inet, &table(member))
 }
 
+/// Returns whether the kernel has the table of `member`.
+pub(crate) fn is_installed(member: &str) -> bool {
+    has_table(TableFamily::Inet, &table(member))
+}
+
 fn table(member: &str) -> String {
     format!("getvpn_{member}_network_policies")
 }
@@ -37,7 +42,14 @@ fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String
     let mut text = format!("{}table inet {name} {{\n", without("inet", &name));
     for (chain, hook, interface, address, allowed) in [
         ("ingress", "input", "iifname", "saddr", &policies.ingress),
-        ("egress", "output", "oifname", "daddr", &policies.egress),
+        // In the output hook, a packet to a Service still has the interface of its first route.
+        (
+            "egress",
+            "postrouting",
+            "oifname",
+            "daddr",
+            &policies.egress,
+        ),
     ] {
         let _ = write!(
             text,

@@ -159,6 +159,8 @@ fn explain(error: RunError) -> Failure {
             NetworkError::Open(_)
             | NetworkError::Forbidden { .. }
             | NetworkError::NoInterface(_)
+            | NetworkError::Stacked { .. }
+            | NetworkError::Unused(_)
             | NetworkError::Encrypting { .. }
             | NetworkError::NoAddress { .. },
         )

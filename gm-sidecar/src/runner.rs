@@ -87,6 +87,7 @@ struct Runner {
     ike: IkeSockets,
     network: Network,
     enforcement: Enforcement,
+    outdated: reconfiguring::Outdated,
     news: KernelNews,
     operator: Option<watch::Receiver<Option<SocketAddr>>>,
     data_path: Handle,

@@ -11,7 +11,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use crds::services::{Endpoint, EndpointState, Service, ServicePort, ServiceProtocol, Services};
 
-use crate::guard::{GuardError, TableFamily, commit, remove_table, without};
+use crate::guard::{GuardError, TableFamily, commit, has_table, remove_table, without};
 
 /// Mixes the choice of endpoints of Services with session affinity.
 const SEED: u32 = 0x47;
@@ -33,6 +33,11 @@ pub fn install(member: &str, before: &Services, services: &Services) -> Result<(
 /// Removes the translations of `member`; does nothing when there are none.
 pub fn remove(member: &str) -> Result<(), GuardError> {
     remove_table(TableFamily::Inet, &table(member))
+}
+
+/// Returns whether the kernel has the table of `member`.
+pub(crate) fn is_installed(member: &str) -> bool {
+    has_table(TableFamily::Inet, &table(member))
 }
 
 fn table(member: &str) -> String {

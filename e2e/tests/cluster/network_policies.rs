@@ -20,7 +20,7 @@ const ANSWER: Duration = Duration::from_millis(400);
 /// the nodes.
 const UNENCRYPTED: &str = "GETVPN_POLICIES_UNENCRYPTED";
 
-/// Policies, and which connections they let through.
+/// Policies, and which connections they let through. Each connection is made to the pod, to a cluster IP and to a node port.
 const CASES: &str = include_str!("../../../operator/core/tests/network-policies.yaml");
 
 #[derive(Clone)]
@@ -55,6 +55,32 @@ fn serve(network: &str, port: u16, udp: bool) {
             });
         }
     });
+}
+
+/// Exposes a port of the pod `to`, and returns the cluster IP and the node port at which the pod `from` reaches it.
+fn through_service(
+    space: &Namespace<'_>,
+    (from, to): (&str, &str),
+    protocol: &str,
+    port: u16,
+) -> [SocketAddr; 2] {
+    let name = format!("{to}-{protocol}-{port}").to_lowercase();
+    let spec = json!({ "type": "NodePort", "selector": { "app": to }, "ports": [{ "protocol": protocol, "port": port }] });
+    let service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": name }, "spec": spec });
+    space.apply(&service.to_string()).expect("applied");
+    let service = space.json(&["service", &name]).expect("the Service");
+    let client = space.json(&["pod", from]).expect("the pod");
+    let socket = |address: &Value, port: &Value| {
+        let address = address.as_str().expect("an address");
+        format!("{address}:{port}")
+            .parse()
+            .expect("IPv4 and a port")
+    };
+    let spec = &service["spec"];
+    [
+        socket(&spec["clusterIP"], &spec["ports"][0]["port"]),
+        socket(&client["status"]["hostIP"], &spec["ports"][0]["nodePort"]),
+    ]
 }
 
 fn answered(connection: &Connection) -> bool {
@@ -142,14 +168,17 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
         if served.insert((to.to_owned(), port, udp)) {
             serve(&network.name, port, udp);
         }
-        Some(Connection {
-            letter: letter.chars().next()?,
+        let letter = letter.chars().next()?;
+        let [cluster_ip, node_port] = through_service(&space, (words[0], to), protocol, port);
+        let connection = |to| Connection {
+            letter,
             from: from.name.clone(),
-            to: (*address, port).into(),
+            to,
             udp,
-        })
+        };
+        Some([(*address, port).into(), cluster_ip, node_port].map(connection))
     });
-    let connections: Vec<Connection> = connections.collect();
+    let connections: Vec<Connection> = connections.flatten().collect();
     let letters: String = connections.iter().map(|it| it.letter).collect();
     Cluster::wait_for("all members to talk", LIMIT, || {
         Ok((passing(&connections) == letters).then_some(()))
@@ -203,9 +232,9 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
         }
         before = specs.len();
         let expected = case["passes"].as_str().expect("letters");
-        let expected: String = expected
+        let expected: String = letters
             .chars()
-            .filter(|it| letters.contains(*it))
+            .filter(|it| expected.contains(*it))
             .collect();
         follow(name, &expected);
         open.write_all(b"!").expect("sent");

@@ -69,6 +69,7 @@ impl Remains {
             rekey_groups: Vec::new(),
             operator: None,
             confined: None,
+            host_translates: false,
         };
         Some(Self {
             guard,

@@ -5,7 +5,7 @@
 
 use gm_core::member::traffic_plan::{TrafficPlan, Treatment};
 
-use super::ruleset::{has_ports, later_fragment, portless, selector_match};
+use super::matches::{has_ports, later_fragment, portless, selector_match};
 
 /// The chain that every packet meets before it is routed.
 pub(super) const HOOKED: &str = "fragments";

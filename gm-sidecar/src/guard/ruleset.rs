@@ -1,4 +1,4 @@
-//! The rules as text for `nft`: one table, three hooks, two policy chains.
+//! The rules as text for `nft`: one table, and a policy chain for each direction.
 //!
 //! A packet we send is compared with the list as written. A packet that arrives was sent by a member with the same group
 //! list, so it is compared as written too; only the local list, written from this member's point of view, is exchanged. What
@@ -7,14 +7,20 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::net::IpAddr;
 
 use gm_core::ip::Family;
-use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
-use gm_core::spd::{AddressRange, Selector};
+use gm_core::spd::Selector;
 
-use super::{BYPASS, EXPOSED, Guard, UNMATCHED, clear, fragments, icmp_errors, table, without};
+use super::matches::{
+    address_match, has_ports, later_fragment, names, portless, range_text, selector_match, words,
+};
+use super::{
+    BYPASS, EXPOSED, Guard, UNMATCHED, clear, fragments, icmp_errors, table, translated, without,
+};
+
+/// The last priority before the kernel confirms a connection. Source NAT and every other filter have run by then.
+const LAST: &str = "2147483646";
 
 /// What a link cannot work without: address resolution, router discovery, multicast listeners.
 const LINK_CONTROL: &str = "nd-router-solicit, nd-router-advert, nd-neighbor-solicit, \
@@ -40,6 +46,17 @@ impl Way {
     }
 }
 
+/// The place at which a policy chain sees a packet.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    /// The only check, on a host without NAT.
+    Only,
+    /// The last check, on a host with NAT.
+    AfterNat,
+    /// An additional check of the addresses before NAT. It counts only drops, so that no packet is counted twice.
+    BeforeNat,
+}
+
 impl Guard {
     /// The whole transaction that puts `plan` in force.
     pub fn ruleset(&self, plan: &TrafficPlan) -> String {
@@ -61,6 +78,11 @@ impl Guard {
             );
         }
         text.push_str(&clear::sets(plan));
+        // A closed member allows only the flows of its own configuration, which name the addresses before NAT.
+        let has_nat = self.host_translates && !plan.closed;
+        if has_nat {
+            text.push_str(&translated::sets());
+        }
         let mut chain = |title: &str, rules: &[String]| {
             let _ = writeln!(text, "\tchain {title} {{");
             for rule in rules {
@@ -73,24 +95,54 @@ impl Guard {
         for (title, rules) in clear::chains(plan) {
             chain(&title, &rules);
         }
-        chain("outbound_policy", &policy(plan, Way::Outbound));
-        chain("inbound_policy", &policy(plan, Way::Inbound));
+        let mut check = Check::Only;
+        if has_nat {
+            check = Check::AfterNat;
+            for (title, rules) in translated::chains(plan, &self.device, self.mark) {
+                chain(title, &rules);
+            }
+            for (title, way) in [
+                ("outbound_before_nat", Way::Outbound),
+                ("inbound_before_nat", Way::Inbound),
+            ] {
+                chain(title, &policy(plan, way, Check::BeforeNat));
+            }
+            chain(
+                "before_source_nat",
+                &self.output(plan, "filter", "outbound_before_nat"),
+            );
+            let before = hook("prerouting", "-110");
+            chain(
+                "before_destination_nat",
+                &self.input(before, &others, "inbound_before_nat"),
+            );
+        }
+        chain("outbound_policy", &policy(plan, Way::Outbound, check));
+        chain("inbound_policy", &policy(plan, Way::Inbound, check));
         if fragments::are_marked(plan) {
             chain(fragments::CHAIN, &fragments::rules(plan, self.mark));
             chain(fragments::HOOKED, &fragments::hooked(&self.device));
         }
-        chain("output", &self.output(plan));
-        chain("input", &self.input(&others));
+        let priority = if plan.closed { "filter" } else { LAST };
+        chain("output", &self.output(plan, priority, "outbound_policy"));
+        chain(
+            "input",
+            &self.input(hook("input", "filter"), &others, "inbound_policy"),
+        );
         // What came encrypted and is for others goes on as it is, with our mark, by which it passes the rules for what leaves.
         let in_transit = format!("iifname {protected} oifname {protected}");
         let passes = format!("meta mark set {:#x} accept", self.mark);
         chain(
             "forward",
             &[
-                hook("forward"),
+                hook("forward", "filter"),
                 format!("{in_transit} meta l4proto esp {passes}"),
                 format!("{in_transit} udp dport 4500 {passes}"),
-                format!("oifname \"{}\" jump unmatched", self.device),
+                format!(
+                    "oifname \"{}\" meta mark != {:#x} jump unmatched",
+                    self.device,
+                    translated::mark(self.mark)
+                ),
                 // What leaves is judged once, by the chain for all that leaves.
                 format!("iifname {protected} jump inbound_policy"),
             ],
@@ -112,7 +164,7 @@ impl Guard {
 
     /// What leaves is judged after the last change of its destination and of its way: the translation of Services, which
     /// happens when a packet is made, sends it another way than was looked up before.
-    fn output(&self, plan: &TrafficPlan) -> Vec<String> {
+    fn output(&self, plan: &TrafficPlan, priority: &str, policy: &str) -> Vec<String> {
         // What is closed is led into our device as well, so that it does not leave while these rules are away. While they are
         // there its sender is told, and it is counted.
         let judged = match (plan.closed, self.interfaces.is_empty()) {
@@ -124,7 +176,10 @@ impl Guard {
                 format!("!= {}", names(&all))
             }
         };
-        let mut rules = vec![hook("postrouting"), format!("oifname {judged} accept")];
+        let mut rules = vec![
+            hook("postrouting", priority),
+            format!("oifname {judged} accept"),
+        ];
         let own = self.own_packets().into_iter();
         rules.extend(own.map(|fits| format!("meta mark {:#x} {fits}accept", self.mark)));
         rules.push(format!("icmpv6 type {{ {LINK_CONTROL} }} accept"));
@@ -137,7 +192,7 @@ impl Guard {
                 format!("oifname \"{}\" {fits} accept", self.device)
             }));
         }
-        rules.push("jump outbound_policy".to_owned());
+        rules.push(format!("jump {policy}"));
         rules
     }
 
@@ -156,9 +211,9 @@ impl Guard {
         own
     }
 
-    fn input(&self, others: &str) -> Vec<String> {
+    fn input(&self, hook: String, others: &str, policy: &str) -> Vec<String> {
         let mut rules = vec![
-            hook("input"),
+            hook,
             format!("iifname {others} accept"),
             // These reach no socket but ours. They come first because nearly every packet is one. Where a packet comes from
             // lets nothing in: anybody can put the address of a key server on it.
@@ -185,7 +240,7 @@ impl Guard {
             let address = address_match("daddr", group.ip());
             rules.push(format!("{address} udp dport {} accept", group.port()));
         }
-        rules.push("jump inbound_policy".to_owned());
+        rules.push(format!("jump {policy}"));
         rules
     }
 }
@@ -209,7 +264,7 @@ pub(super) fn in_order(plan: &TrafficPlan, way: Way) -> Vec<(Selector, &PlanEntr
     local.chain(written).chain(mirrored).collect()
 }
 
-fn policy(plan: &TrafficPlan, way: Way) -> Vec<String> {
+fn policy(plan: &TrafficPlan, way: Way, check: Check) -> Vec<String> {
     let mut rules = Vec::new();
     if plan.closed {
         for flow in &plan.allow_clear {
@@ -226,7 +281,10 @@ fn policy(plan: &TrafficPlan, way: Way) -> Vec<String> {
         rules.extend(icmp_errors::jumps(plan));
     }
     for (selector, entry) in in_order(plan, way) {
-        rules.extend(entry_rules(&selector, entry, way));
+        rules.extend(entry_rules(&selector, entry, way, check));
+    }
+    if check == Check::BeforeNat {
+        return rules;
     }
     if plan.exposed {
         rules.push(format!("counter name {EXPOSED}{}", way.name()));
@@ -281,7 +339,7 @@ fn unmatched(plan: &TrafficPlan) -> Vec<String> {
 }
 
 /// The rules of an entry for packets that `selector` fits: its own, or the same seen from the other end.
-fn entry_rules(selector: &Selector, entry: &PlanEntry, way: Way) -> Vec<String> {
+fn entry_rules(selector: &Selector, entry: &PlanEntry, way: Way, check: Check) -> Vec<String> {
     let treatment = entry.treatment;
     let drops = match (treatment, way) {
         (Treatment::Clear, _) => false,
@@ -291,12 +349,13 @@ fn entry_rules(selector: &Selector, entry: &PlanEntry, way: Way) -> Vec<String> 
     let conditions = selector_match(selector);
     if !drops {
         return match treatment {
-            Treatment::Clear => vec![passes(selector, way)],
-            Treatment::Protect { .. } => vec![format!("{conditions} return")],
+            Treatment::Clear if check != Check::BeforeNat => vec![passes(selector, way)],
+            Treatment::Clear | Treatment::Protect { .. } => vec![format!("{conditions} return")],
         };
     }
     let dropped = match (way, entry.origin) {
         (Way::Inbound, Origin::Group(group_id)) => format!("jump {}", clear::chain(group_id)),
+        (Way::Outbound, _) if check == Check::AfterNat => format!("jump {}", translated::DROP),
         _ => "drop".to_owned(),
     };
     let verdict = format!("counter name clear_{} {dropped}", way.name());
@@ -310,86 +369,12 @@ fn entry_rules(selector: &Selector, entry: &PlanEntry, way: Way) -> Vec<String> 
     rules
 }
 
-/// What fits every fragment but the first of a packet.
-pub(super) fn later_fragment(family: Family) -> &'static str {
-    match family {
-        Family::V4 => "ip frag-off & 0x1fff != 0",
-        Family::V6 => "frag frag-off != 0",
-    }
-}
-
-/// The same flow whatever its ports.
-pub(super) fn portless(selector: &Selector) -> Selector {
-    Selector {
-        source_ports: ANY_PORT,
-        destination_ports: ANY_PORT,
-        ..selector.clone()
-    }
-}
-
-/// Names of interfaces as a set.
-fn names(all: &[impl std::fmt::Display]) -> String {
-    let all: Vec<String> = all.iter().map(|name| format!("\"{name}\"")).collect();
-    format!("{{ {} }}", all.join(", "))
-}
-
 /// Lets pass what the list says may be clear.
 fn passes(selector: &Selector, way: Way) -> String {
     let fits = selector_match(selector);
     format!("{fits} counter name {BYPASS}{} return", way.name())
 }
 
-pub(super) fn has_ports(selector: &Selector) -> bool {
-    selector.source_ports != ANY_PORT || selector.destination_ports != ANY_PORT
-}
-
-/// What `nft` calls the header of an IP version, and the version itself.
-fn words(family: Family) -> (&'static str, &'static str) {
-    match family {
-        Family::V4 => ("ip", "ipv4"),
-        Family::V6 => ("ip6", "ipv6"),
-    }
-}
-
-pub(super) fn selector_match(selector: &Selector) -> String {
-    let (protocol, family) = words(selector.family());
-    let mut parts = vec![format!("meta nfproto {family}")];
-    for (field, range) in [
-        ("saddr", &selector.source),
-        ("daddr", &selector.destination),
-    ] {
-        if !range.is_any() {
-            parts.push(format!("{protocol} {field} {}", range_text(range)));
-        }
-    }
-    if let Some(number) = selector.protocol {
-        parts.push(format!("meta l4proto {number}"));
-    }
-    for (field, ports) in [
-        ("sport", &selector.source_ports),
-        ("dport", &selector.destination_ports),
-    ] {
-        if *ports != ANY_PORT {
-            parts.push(format!("th {field} {}-{}", ports.start(), ports.end()));
-        }
-    }
-    parts.join(" ")
-}
-
-fn range_text(range: &AddressRange) -> String {
-    match range.networks().as_slice() {
-        [network] => network.to_string(),
-        _ => format!("{}-{}", range.start(), range.end()),
-    }
-}
-
-fn address_match(field: &str, address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(address) => format!("ip {field} {address}"),
-        IpAddr::V6(address) => format!("ip6 {field} {address}"),
-    }
-}
-
-fn hook(name: &str) -> String {
-    format!("type filter hook {name} priority filter; policy accept;")
+fn hook(name: &str, priority: &str) -> String {
+    format!("type filter hook {name} priority {priority}; policy accept;")
 }

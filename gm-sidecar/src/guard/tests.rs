@@ -17,6 +17,7 @@ pub(super) fn guard() -> Guard {
         rekey_groups: vec!["239.1.2.3:848".parse().expect("address")],
         operator: Some("10.96.0.9:9443".parse().expect("address")),
         confined: None,
+        host_translates: false,
     }
 }
 
@@ -149,10 +150,18 @@ fn the_kernel_accepts_both_rulesets() {
 #[test]
 fn the_kernel_lists_every_verdict_and_an_emptied_table_shows_none() {
     in_own_network(|| {
-        for plan in [closed_plan(), open_plan()] {
-            guard().install(&plan).expect("rules");
-            let listed = guard().inspect().expect("nft").expect("a table");
-            assert_eq!(listed.verdicts, guard().verdicts(&plan));
+        for (plan, host_translates) in [
+            (closed_plan(), true),
+            (open_plan(), true),
+            (open_plan(), false),
+        ] {
+            let guard = Guard {
+                host_translates,
+                ..guard()
+            };
+            guard.install(&plan).expect("rules");
+            let listed = guard.inspect().expect("nft").expect("a table");
+            assert_eq!(listed.verdicts, guard.verdicts(&plan));
         }
         nft(&["flush", "table", "inet", "getvpn_m-1"], "").expect("nft");
         let emptied = guard().inspect().expect("nft").expect("a table");

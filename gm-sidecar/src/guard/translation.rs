@@ -16,14 +16,19 @@ const ESP_IN_UDP_PORT: u16 = 4500;
 /// Tables of the older kernel interface for rules, by IP version.
 const OLDER: [&str; 2] = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
 
-/// Exempts what bears `mark` from translation where others translate what leaves, and only there.
-/// Errors: [`GuardError`]; firewall rules do not depend on it.
-pub fn keep_addresses(member: &str, mark: u32) -> Result<(), GuardError> {
+/// Returns whether iptables-legacy has a NAT table. The kernel sends no event when one appears.
+pub fn has_legacy_nat() -> bool {
+    let has_nat = |path| fs::read_to_string(path).is_ok_and(|names| names.contains("nat"));
+    OLDER.iter().any(has_nat)
+}
+
+/// Exempts packets with `mark` from source NAT, if other programs use it. Returns whether they use any kind of NAT.
+/// Errors: [`GuardError`].
+pub fn keep_addresses(member: &str, mark: u32) -> Result<bool, GuardError> {
     let own = own_table(member);
     let chains = list(&["chains"])?;
     let is_there = chains.contains(&format!("table inet {own} {{"));
-    let older = |path| fs::read_to_string(path).is_ok_and(|names| names.contains("nat"));
-    let is_needed = translates(&chains, &own) || OLDER.iter().any(older);
+    let is_needed = translates(&chains, "postrouting") || has_legacy_nat();
     if is_needed && !is_there {
         commit(&ruleset(&own, mark))?;
         match forget_translated() {
@@ -38,7 +43,7 @@ pub fn keep_addresses(member: &str, mark: u32) -> Result<(), GuardError> {
     } else if is_there && !is_needed {
         remove(member)?;
     }
-    Ok(())
+    Ok(is_needed || translates(&chains, "prerouting"))
 }
 
 /// Forgets which encrypted packets were given another address before there was an exemption: the kernel goes on with that as
@@ -58,15 +63,17 @@ fn own_table(member: &str) -> String {
     format!("{}_addresses", table(member))
 }
 
-/// Whether a listing of chains has one of another table that translates what leaves.
-fn translates(chains: &str, own: &str) -> bool {
+/// Returns whether a listing of chains has a NAT chain at `hook` that no member made.
+fn translates(chains: &str, hook: &str) -> bool {
+    let members = format!("table inet {}", table(""));
+    let nat = format!("type nat hook {hook} ");
     let mut ours = false;
     chains.lines().any(|line| {
         let line = line.trim();
         if line.starts_with("table ") {
-            ours = line == format!("table inet {own} {{");
+            ours = line.starts_with(&members);
         }
-        !ours && line.starts_with("type nat hook postrouting ")
+        !ours && line.starts_with(&nat)
     })
 }
 

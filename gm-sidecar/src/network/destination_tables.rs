@@ -53,7 +53,13 @@ impl RoutingPlan {
             // Where there are two lists, nothing with a source meets the first one.
             let meets = |rule: &&Rule| known.is_empty() || rule.source.is_none();
             let list: Vec<Rule> = list.iter().filter(meets).cloned().collect();
-            gathered.extend(known_sources::join(family, in_tables(&list), known));
+            let unknown = in_tables(&list);
+            gathered.extend(known_sources::join(
+                family,
+                unknown,
+                known,
+                self.translated_mark,
+            ));
         }
         self.rules = gathered;
         if self.rules.iter().all(|rule| rule.table != tunnel) {

@@ -25,6 +25,16 @@ pub enum NetworkError {
         /// Its kind, as `ip -details link` shows it.
         kind: String,
     },
+    #[error(
+        "interfaces: the IP traffic of `{lower}` belongs to `{upper}`, so rules for `{lower}` would protect nothing; \
+         name `{upper}` instead"
+    )]
+    Stacked { lower: String, upper: String },
+    #[error(
+        "interfaces: none of {0} has an address or a route, so no traffic is protected; name the interface that \
+         `ip route get` shows for another member"
+    )]
+    Unused(String),
     /// The interface to register from has no address that fits the key server's.
     #[error(
         "localInterface: `{interface}` has no address of the IP version of {remote}; give it one, or \

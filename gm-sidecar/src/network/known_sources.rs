@@ -12,8 +12,14 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::routing_plan::{MAIN_TABLE, Rule};
 
-/// Both lists of one IP version in one, where there are two.
-pub(super) fn join(family: Family, unknown: Vec<Rule>, known: Vec<Rule>) -> Vec<Rule> {
+/// Joins both lists of one IP version, if there are two. Packets with `translated_mark` use the list for unknown sources,
+/// because NAT will give them an address of this host.
+pub(super) fn join(
+    family: Family,
+    unknown: Vec<Rule>,
+    known: Vec<Rule>,
+    translated_mark: Option<u32>,
+) -> Vec<Rule> {
     if known.is_empty() {
         return unknown;
     }
@@ -36,6 +42,13 @@ pub(super) fn join(family: Family, unknown: Vec<Rule>, known: Vec<Rule>) -> Vec<
             })
             .to_vec(),
     };
+    if translated_mark.is_some() {
+        let translated = Rule {
+            mark: translated_mark,
+            ..onward(None, joined.len() + 1)
+        };
+        joined.insert(0, translated);
+    }
     joined.extend(unknown);
     joined.push(onward(None, known.len() + 1));
     joined.extend(known);
@@ -74,7 +87,7 @@ mod tests {
             let list = |tables: std::ops::Range<u32>| -> Vec<Rule> {
                 tables.map(|table| Rule::new(family, table)).collect()
             };
-            let rules = join(family, list(10..13), list(20..22));
+            let rules = join(family, list(10..13), list(20..22), None);
             let to = |at: usize| {
                 let places = rules[at].onward.expect("a jump");
                 at + usize::try_from(places).expect("a place")
@@ -83,7 +96,10 @@ mod tests {
             let first = if family == Family::V4 { 2 } else { 6 };
             assert_eq!([to(0), to(1), to(5), to(8)], [first, 6, 8, 8]);
             assert_eq!(order(&rules), [6, 7, 8, 0, 1, 2, 3, 4, 5]);
-            assert_eq!(join(family, list(10..13), Vec::new()), list(10..13));
+            assert_eq!(join(family, list(10..13), Vec::new(), None), list(10..13));
+            let marked = join(family, list(10..13), list(20..22), Some(9));
+            assert_eq!((marked[0].onward, marked[3].table), (Some(3), 10));
+            assert_eq!(marked[1..], rules);
         }
     }
 }

@@ -17,7 +17,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::ways::Ways;
 use super::{closed, forwarded_registrations, transit};
-use crate::guard::{fragment_mark, fragments_are_marked};
+use crate::guard::{fragment_mark, fragments_are_marked, translated_mark};
 
 pub(super) const MAIN_TABLE: u32 = 254;
 pub(super) const LOCAL_TABLE: u32 = 255;
@@ -78,6 +78,8 @@ pub(super) struct Host {
     pub(super) other_addresses: Vec<IpAddr>,
     /// Networks routed out of interfaces that are not protected, without default routes.
     pub(super) elsewhere: Vec<IpNet>,
+    /// Whether the main table has a route through a protected interface.
+    pub(super) has_protected_route: bool,
     /// Families for which the host forwards packets of others.
     pub(super) forwards: Vec<Family>,
     /// Whether other programs have rules that come after ours and before the main table.
@@ -127,6 +129,8 @@ pub(super) struct RoutingPlan {
     pub(super) rules: Vec<Rule>,
     /// The same list for packets whose source is known, where that makes a difference.
     pub(super) by_source: Vec<Rule>,
+    /// The mark of forwarded packets that NAT gives an address of this host.
+    pub(super) translated_mark: Option<u32>,
     pub(super) routes: Vec<Route>,
 }
 
@@ -159,7 +163,10 @@ impl Route {
 impl RoutingPlan {
     /// Rules and routes for `plan` on `host`.
     pub(super) fn build(plan: &TrafficPlan, names: &Names, host: &Host) -> Self {
-        let mut wanted = Self::default();
+        let mut wanted = Self {
+            translated_mark: (!host.forwards.is_empty()).then(|| translated_mark(names.mark)),
+            ..Self::default()
+        };
         for family in [Family::V4, Family::V6] {
             let list = |exactly| list(plan, names, host, family, exactly);
             wanted.rules.extend(list(false));

@@ -6,8 +6,8 @@
 
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
 
-use super::NetworkError;
 use super::kernel::Kernel;
+use super::{NetworkError, stacked};
 
 /// Devices that the kernel's modules put into every network namespace, whether anybody uses them or not.
 const BY_THE_KERNEL: [&str; 9] = [
@@ -32,16 +32,19 @@ pub async fn other_tunnels(own: &str) -> Result<Vec<String>, NetworkError> {
     Ok(found)
 }
 
-/// Refuses to protect an interface that is not there, or a tunnel that encrypts by itself. Needs a tokio runtime and
-/// changes nothing.
-/// Errors: [`NetworkError::NoInterface`] or [`NetworkError::Encrypting`] for the first such interface; another one when
-/// the kernel does not tell.
+/// Checks that each interface exists and can be protected. Needs a tokio runtime and changes nothing.
+/// Errors: [`NetworkError::NoInterface`], [`NetworkError::Stacked`] or [`NetworkError::Encrypting`] for the first one that
+/// cannot; another error when the kernel does not respond.
 pub async fn check_interfaces(interfaces: &[String]) -> Result<(), NetworkError> {
-    let links = Kernel::open()?.links().await?;
+    let kernel = Kernel::open()?;
+    let links = kernel.links().await?;
     // The firewall rules compare with the first name of an interface, and not with others that it may have.
     let is_there = |wanted: &&String| links.iter().any(|link| name(link) == Some(wanted));
     if let Some(absent) = interfaces.iter().find(|wanted| !is_there(wanted)) {
         return Err(NetworkError::NoInterface(absent.clone()));
+    }
+    if let Some(stacked) = stacked::find(&links, &kernel.addressed().await?, interfaces).pop() {
+        return Err(stacked.into());
     }
     encrypting(&links, interfaces).map_or(Ok(()), Err)
 }

@@ -162,6 +162,7 @@ pub async fn close(surroundings: &Surroundings) -> Result<(Guard, TrafficPlan), 
         rekey_groups: Vec::new(),
         operator: endpoint.as_ref().ok().copied(),
         confined: surroundings.on_node.as_ref().map(|_| BTreeSet::new()),
+        host_translates: false,
     };
     let closed = surroundings.failure_mode == FailureMode::FailClosed;
     let plan = TrafficPlan::before_registration(closed, Vec::new());

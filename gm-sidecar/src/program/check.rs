@@ -44,9 +44,11 @@ pub(super) async fn faults(config: &Config) -> Result<Vec<String>, String> {
     }
     // A kernel that tells nothing makes no configuration wrong.
     match check_interfaces(&config.interfaces).await {
-        Err(unfit @ (NetworkError::NoInterface(_) | NetworkError::Encrypting { .. })) => {
-            Err(unfit.to_string())
-        }
+        Err(
+            unfit @ (NetworkError::NoInterface(_)
+            | NetworkError::Stacked { .. }
+            | NetworkError::Encrypting { .. }),
+        ) => Err(unfit.to_string()),
         Ok(()) | Err(_) => Ok(doubts),
     }
 }

@@ -13,14 +13,18 @@ use runtime::{clock, tell};
 
 use crate::control::report::GuardReport;
 use crate::guard::{
-    Change, ClearSources, Guard, is_bypass, is_drop, is_exposure, is_remembered, is_unmatched,
-    keep_addresses,
+    Change, ClearSources, Guard, has_legacy_nat, is_bypass, is_drop, is_exposure, is_remembered,
+    is_unmatched, keep_addresses,
 };
 use crate::messages;
 use crate::network::{MulticastMirror, Network, NetworkError};
 
 /// Name of the readiness blocker for firewall rules.
 const GUARD: &str = "guard";
+/// Name of the readiness blocker for firewall rules that could not be verified.
+const UNVERIFIED: &str = "guard verification";
+/// Name of the readiness blocker for interfaces that protect nothing.
+const INTERFACES: &str = "interfaces";
 /// Name of the readiness blocker for routes.
 const ROUTES: &str = "routes";
 
@@ -49,6 +53,10 @@ pub(super) struct Enforcement {
     pub(super) stale: bool,
     /// How often the rules were put back since the last regular look.
     restored: u32,
+    /// Whether the rules or the host's NAT could not be checked, so that the next regular check must be a full one.
+    unverified: bool,
+    /// The addresses of the protected interfaces.
+    addresses: Vec<IpAddr>,
     /// Packets counted by rules that have been replaced since.
     counted_before: BTreeMap<String, u64>,
     /// Packets counted by the rules in force when they were last looked at.
@@ -83,6 +91,8 @@ impl Enforcement {
             listing: None,
             stale: false,
             restored: 0,
+            unverified: false,
+            addresses: Vec::new(),
             counted_before: BTreeMap::new(),
             counted_now: BTreeMap::new(),
             unmatched: BTreeSet::new(),
@@ -94,7 +104,7 @@ impl Enforcement {
             // An earlier process made them, or somebody removed ours: they are made again with the first plan.
             enforcement.guarded = None;
         }
-        enforcement.keep_addresses();
+        enforcement.follow_nat();
         enforcement
     }
 
@@ -115,6 +125,11 @@ impl Enforcement {
             unmatched: counted(is_unmatched),
             unmatched_examples: self.unmatched.iter().map(example).collect(),
         }
+    }
+
+    /// Returns whether the firewall rules apply to `interface`.
+    pub(super) fn protects(&self, interface: &String) -> bool {
+        self.guard.interfaces.contains(interface)
     }
 
     /// Who sent unencrypted what a group protects, as of the last look.
@@ -221,10 +236,19 @@ impl Enforcement {
             }
             Ok(None) => false,
             Err(error) => {
-                tracing::warn!(%error, "cannot check the firewall rules");
+                self.report_unverified(&error);
                 true
             }
         }
+    }
+
+    /// Makes the member unready until a full check of the rules succeeds.
+    fn report_unverified(&mut self, error: &dyn std::fmt::Display) {
+        if !std::mem::replace(&mut self.unverified, true) {
+            tracing::warn!(%error, "cannot verify the firewall rules");
+        }
+        let reason = format!("cannot verify the firewall rules: {error}");
+        self.health.block(UNVERIFIED, reason);
     }
 
     /// Replaces the firewall rules when the plan or the rekey groups changed.
@@ -242,24 +266,51 @@ impl Enforcement {
     /// Puts the firewall rules back when somebody changed them. It looks at them first, unless the kernel `said` that they
     /// are gone: until they are back, routes alone hold anything back.
     pub(super) fn restore_guard(&mut self, said: Option<Change>) {
-        if said == Some(Change::Translation) {
-            self.keep_addresses();
-            return;
+        if said != Some(Change::Translation) {
+            if self.restored >= MOST_RESTORED {
+                return self.report_unverified(&"another program keeps changing them");
+            }
+            if said == Some(Change::Removed) || !self.look_at_guard() {
+                self.restored += 1;
+                tell!(&messages::GUARD_ALTERED);
+                self.guarded = None;
+                self.install_guard();
+            }
         }
-        let gone = said == Some(Change::Removed);
-        if self.restored < MOST_RESTORED && (gone || !self.look_at_guard()) {
-            self.restored += 1;
-            tell!(&messages::GUARD_ALTERED);
-            self.guarded = None;
-            self.install_guard();
-            self.keep_addresses();
+        // One event can stand for a change of our rules and a new NAT chain.
+        self.follow_nat();
+    }
+
+    /// Adapts the rules to whether other programs use NAT, and exempts encrypted packets from it.
+    fn follow_nat(&mut self) {
+        match keep_addresses(&self.guard.member, self.guard.mark) {
+            Ok(translates) => {
+                self.stale |= self.guard.host_translates != translates;
+                self.guard.host_translates = translates;
+            }
+            Err(error) => self.report_unverified(&error),
         }
     }
 
-    /// Keeps others from giving encrypted packets another address.
-    fn keep_addresses(&self) {
-        if let Err(error) = keep_addresses(&self.guard.member, self.guard.mark) {
-            tracing::warn!(%error, "cannot exempt encrypted packets from address translation; their receivers may drop them");
+    /// Makes the member unready while its interfaces protect nothing. An interface that took over the traffic of a protected
+    /// one is added to the firewall rules, which then drop protected traffic on it.
+    pub(super) async fn verify_interfaces(&mut self, network: &Network) {
+        let checked = network.stacked().await.and_then(|mut stacked| {
+            for stacked in &stacked {
+                if !self.guard.interfaces.contains(&stacked.upper) {
+                    self.guard.interfaces.push(stacked.upper.clone());
+                    self.stale = true;
+                    let error = NetworkError::from(stacked.clone());
+                    tell!(&messages::ROUTES_FAILED, %error);
+                }
+            }
+            stacked
+                .pop()
+                .map_or(network.check_in_use(), |it| Err(it.into()))
+        });
+        match checked {
+            Ok(()) => self.health.unblock(INTERFACES),
+            Err(error) => self.health.block(INTERFACES, error.to_string()),
         }
     }
 
@@ -298,6 +349,11 @@ impl Enforcement {
                 }
             }
         }
+        if self.routed && self.addresses != network.addresses() {
+            self.addresses = network.addresses().to_vec();
+            // New rules forget the addresses that NAT used until now.
+            self.stale |= self.guard.host_translates;
+        }
         self.multicast.update();
     }
 
@@ -305,9 +361,13 @@ impl Enforcement {
     /// changed them.
     pub(super) fn verify_guard(&mut self, whole: bool) {
         self.restored = 0;
-        if whole || !self.count() {
+        let unverified = std::mem::take(&mut self.unverified);
+        let new_nat = !self.guard.host_translates && has_legacy_nat();
+        if whole || unverified || new_nat || !self.count() {
             self.restore_guard(None);
-            self.keep_addresses();
+        }
+        if !self.unverified {
+            self.health.unblock(UNVERIFIED);
         }
         if self.guarded.as_ref() != Some(&self.wanted) {
             self.install_guard();

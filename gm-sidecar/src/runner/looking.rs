@@ -85,6 +85,7 @@ impl Runner {
                     self.news.rules = None;
                 });
                 self.enforcement.restore_guard(change.ok());
+                self.update_tables();
             }
             News::Network(told) => {
                 if let Err(error) = told {
@@ -100,6 +101,7 @@ impl Runner {
     pub(super) async fn look_at_network(&mut self) {
         let begin = processor_time();
         self.enforcement.verify_routes(&mut self.network).await;
+        self.enforcement.verify_interfaces(&self.network).await;
         // An interface that has gone is told by whoever needs it.
         if let Ok(without) = self.network.without_multicast().await {
             self.without_multicast = without;
@@ -123,6 +125,7 @@ impl Runner {
         if ticks.is_multiple_of(COUNT_TICKS) {
             let whole = !self.news.tells_all() || ticks.is_multiple_of(WHOLE_TICKS);
             self.enforcement.verify_guard(whole);
+            self.update_tables();
             if whole || !self.enforcement.routed {
                 self.look_at_network().await;
             }

@@ -1,5 +1,7 @@
 //! A new configuration while traffic flows.
 
+use crds::member_config::MemberConfig;
+use crds::services::Services;
 use runtime::clock;
 use runtime::entropy;
 
@@ -11,6 +13,16 @@ use crate::{network_policies, services};
 const SERVICES: &str = "services";
 /// Name of the readiness blocker for NetworkPolicies.
 const NETWORK_POLICIES: &str = "network_policies";
+/// Name of the readiness blocker for interfaces that only a restart protects.
+const RESTART: &str = "restart";
+
+/// Tables in the kernel that do not match the configuration yet.
+#[derive(Default)]
+pub(super) struct Outdated {
+    /// The Services that the kernel still translates.
+    services: Option<Services>,
+    network_policies: bool,
+}
 
 impl Runner {
     /// Takes over what can change without a new start, and says what cannot.
@@ -33,25 +45,24 @@ impl Runner {
         }
         self.enforcement.set_ike_ports(self.ike.ports());
         self.enforcement.set_key_servers(&config.key_servers());
-        if config.services != self.config.services {
-            match services::install(&self.config.name, &self.config.services, &config.services) {
-                Ok(()) => self.health.unblock(SERVICES),
-                Err(error) => {
-                    tracing::error!(%error, "cannot update the translation of Services; the old one stays active");
-                    self.health.block(SERVICES, error.to_string());
-                }
-            }
+        if config.services != self.config.services && self.outdated.services.is_none() {
+            self.outdated.services = Some(self.config.services.clone());
         }
-        if config.network_policies != self.config.network_policies {
-            let (device, policies) = (&config.tun_device, config.network_policies.as_ref());
-            match network_policies::install(&self.config.name, device, policies) {
-                Ok(()) => self.health.unblock(NETWORK_POLICIES),
-                Err(error) => {
-                    tracing::error!(%error, "cannot update the rules of NetworkPolicies; the old ones stay active");
-                    self.health.block(NETWORK_POLICIES, error.to_string());
-                }
-            }
+        self.outdated.network_policies |= config.network_policies != self.config.network_policies;
+        if config
+            .interfaces
+            .iter()
+            .any(|name| !self.enforcement.protects(name))
+        {
+            let reason =
+                "the configuration names new interfaces; restart the member to protect them";
+            self.health.block(RESTART, reason);
+        } else {
+            self.health.unblock(RESTART);
         }
+        // The running member keeps using these.
+        config.name.clone_from(&self.config.name);
+        config.tun_device.clone_from(&self.config.tun_device);
         self.data_path.copy_multicast(config.multicast_copies());
         let changed = self.member.reconfigure(
             settings,
@@ -73,7 +84,49 @@ impl Runner {
             "new configuration active"
         );
         self.config = config;
+        self.update_tables();
         self.join_rekey_groups();
+    }
+
+    /// Installs the tables for Services and NetworkPolicies that are outdated, or that another program has removed.
+    pub(super) fn update_tables(&mut self) {
+        let MemberConfig {
+            name,
+            tun_device,
+            services,
+            network_policies,
+            ..
+        } = &*self.config;
+        let outdated = &mut self.outdated;
+        if outdated.services.is_none() && !services.is_empty() && !services::is_installed(name) {
+            outdated.services = Some(services.clone());
+        }
+        if let Some(before) = &outdated.services {
+            match services::install(name, before, services) {
+                Ok(()) => {
+                    outdated.services = None;
+                    self.health.unblock(SERVICES);
+                }
+                Err(error) => {
+                    tracing::error!(%error, "cannot update the translation of Services; retrying");
+                    self.health.block(SERVICES, error.to_string());
+                }
+            }
+        }
+        outdated.network_policies |=
+            network_policies.is_some() && !network_policies::is_installed(name);
+        if outdated.network_policies {
+            match network_policies::install(name, tun_device, network_policies.as_ref()) {
+                Ok(()) => {
+                    outdated.network_policies = false;
+                    self.health.unblock(NETWORK_POLICIES);
+                }
+                Err(error) => {
+                    tracing::error!(%error, "cannot update the rules of NetworkPolicies; retrying");
+                    self.health.block(NETWORK_POLICIES, error.to_string());
+                }
+            }
+        }
     }
 }
 

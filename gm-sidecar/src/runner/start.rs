@@ -18,6 +18,7 @@ use super::drops::Drops;
 use super::enforcement::Enforcement;
 use super::journal::Journal;
 use super::looking::KernelNews;
+use super::reconfiguring::Outdated;
 use super::{Feed, Handover, RunOptions, Runner};
 use crate::config::{Config, ConfigError, FailureMode, Remains};
 use crate::datapath::{self, Files, Handle, StartError};
@@ -61,6 +62,7 @@ pub async fn close(config: &Config) -> Result<(Guard, TrafficPlan), RunError> {
         rekey_groups: Vec::new(),
         operator: None,
         confined: None,
+        host_translates: false,
     };
     let plan = TrafficPlan::before_registration(closed, config.clear_before_registration());
     if closed {
@@ -230,6 +232,7 @@ pub async fn run(
         ike,
         network,
         enforcement,
+        outdated: Outdated::default(),
         news,
         operator: feed.operator,
         data_path,

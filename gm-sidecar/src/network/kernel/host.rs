@@ -54,10 +54,18 @@ impl Kernel {
             addresses: alone(addresses),
             other_addresses: alone(other_addresses),
             elsewhere,
+            has_protected_route: ways.iter().any(|way| !way.elsewhere),
             ways: Ways::new(ways),
             ..Host::default()
         };
         Ok((host, ours))
+    }
+
+    /// Returns the indices of the interfaces that have an address other than a link-local one.
+    pub(in crate::network) async fn addressed(&self) -> Result<Vec<u32>, NetworkError> {
+        let mut found = collect(self.handle.address().get().execute(), "show addresses").await?;
+        found.retain(|found| own_end(found).is_some_and(|address| !is_link_local(address)));
+        Ok(found.iter().map(|found| found.header.index).collect())
     }
 
     /// The addresses of `interface`, in the kernel's order.

@@ -1,0 +1,81 @@
+//! Selectors, addresses and interface names as match expressions of `nft`.
+
+use std::net::IpAddr;
+
+use gm_core::ip::Family;
+use gm_core::member::flow::ANY_PORT;
+use gm_core::spd::{AddressRange, Selector};
+
+/// What fits every fragment but the first of a packet.
+pub(super) fn later_fragment(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "ip frag-off & 0x1fff != 0",
+        Family::V6 => "frag frag-off != 0",
+    }
+}
+
+/// The same flow whatever its ports.
+pub(super) fn portless(selector: &Selector) -> Selector {
+    Selector {
+        source_ports: ANY_PORT,
+        destination_ports: ANY_PORT,
+        ..selector.clone()
+    }
+}
+
+/// Names of interfaces as a set.
+pub(super) fn names(all: &[impl std::fmt::Display]) -> String {
+    let all: Vec<String> = all.iter().map(|name| format!("\"{name}\"")).collect();
+    format!("{{ {} }}", all.join(", "))
+}
+
+pub(super) fn has_ports(selector: &Selector) -> bool {
+    selector.source_ports != ANY_PORT || selector.destination_ports != ANY_PORT
+}
+
+/// What `nft` calls the header of an IP version, and the version itself.
+pub(super) fn words(family: Family) -> (&'static str, &'static str) {
+    match family {
+        Family::V4 => ("ip", "ipv4"),
+        Family::V6 => ("ip6", "ipv6"),
+    }
+}
+
+pub(super) fn selector_match(selector: &Selector) -> String {
+    let (protocol, family) = words(selector.family());
+    let mut parts = vec![format!("meta nfproto {family}")];
+    for (field, range) in [
+        ("saddr", &selector.source),
+        ("daddr", &selector.destination),
+    ] {
+        if !range.is_any() {
+            parts.push(format!("{protocol} {field} {}", range_text(range)));
+        }
+    }
+    if let Some(number) = selector.protocol {
+        parts.push(format!("meta l4proto {number}"));
+    }
+    for (field, ports) in [
+        ("sport", &selector.source_ports),
+        ("dport", &selector.destination_ports),
+    ] {
+        if *ports != ANY_PORT {
+            parts.push(format!("th {field} {}-{}", ports.start(), ports.end()));
+        }
+    }
+    parts.join(" ")
+}
+
+pub(super) fn range_text(range: &AddressRange) -> String {
+    match range.networks().as_slice() {
+        [network] => network.to_string(),
+        _ => format!("{}-{}", range.start(), range.end()),
+    }
+}
+
+pub(super) fn address_match(field: &str, address: IpAddr) -> String {
+    match address {
+        IpAddr::V4(address) => format!("ip {field} {address}"),
+        IpAddr::V6(address) => format!("ip6 {field} {address}"),
+    }
+}

@@ -1,0 +1,93 @@
+//! Encrypts forwarded packets whose source becomes a protected address only through NAT, such as those of containers.
+//!
+//! Routing runs before source NAT, so it cannot know that such a packet needs encryption. The check after NAT drops the first
+//! one and remembers its source and the translated address. Later packets of that source get a mark, are routed like this
+//! host's own packets, and receive the same address on their way into the TUN device. Replies to a connection that arrived
+//! through destination NAT get the mark at once.
+
+use std::collections::BTreeSet;
+
+use gm_core::ip::Family;
+use gm_core::member::traffic_plan::TrafficPlan;
+
+use super::fragments::diversion_mark;
+use super::matches::{range_text, words};
+
+/// The chain that drops a packet after NAT and remembers its source.
+pub(super) const DROP: &str = "translated_drop";
+/// The chain that sets the mark.
+const MARK: &str = "translated_mark";
+
+/// The kernel remembers this many sources per IP version. Packets of further sources are dropped and counted.
+const MAX_SOURCES: usize = 4096;
+
+/// Returns the mark of these packets, given the mark of the member's own packets.
+pub(crate) fn mark(own: u32) -> u32 {
+    diversion_mark(own).checked_add(1).unwrap_or(1)
+}
+
+/// Declares the sources and their translations. Older kernels cannot look up a key in a map, so the set repeats the keys.
+pub(super) fn sets() -> String {
+    let limits = format!("size {MAX_SOURCES}; flags dynamic; timeout 24h;");
+    let declare = |family| {
+        format!(
+            "\tset translated_{family} {{ type {family}_addr; {limits} }}\n\
+             \tmap translations_{family} {{ type {family}_addr : {family}_addr; {limits} }}\n"
+        )
+    };
+    ["ipv4", "ipv6"].map(declare).concat()
+}
+
+/// Returns the names and rules of the chains.
+pub(super) fn chains(
+    plan: &TrafficPlan,
+    device: &str,
+    own_mark: u32,
+) -> [(&'static str, Vec<String>); 4] {
+    let mark = mark(own_mark);
+    let mut drops = Vec::new();
+    // After destination NAT, and before routing.
+    let mut routes = vec!["type filter hook prerouting priority -90; policy accept;".to_owned()];
+    // Before the host's own rules, which would choose an address for the TUN device.
+    let mut translates = vec!["type nat hook postrouting priority 98; policy accept;".to_owned()];
+    for (ip, family) in [Family::V4, Family::V6].map(words) {
+        let original = format!("ct original {ip} saddr");
+        drops.push(format!(
+            "meta nfproto {family} ct direction original ct status snat update @translated_{family} {{ {original} }} \
+             update @translations_{family} {{ {original} : {ip} saddr }}"
+        ));
+        routes.push(format!(
+            "meta mark 0 {ip} saddr @translated_{family} ct direction original jump {MARK}"
+        ));
+        translates.push(format!(
+            "meta nfproto {family} oifname \"{device}\" meta mark {mark:#x} snat {ip} to {ip} saddr map @translations_{family}"
+        ));
+    }
+    drops.push("drop".to_owned());
+    routes.push(format!(
+        "meta mark 0 ct direction reply ct status dnat jump {MARK}"
+    ));
+    [
+        (DROP, drops),
+        (MARK, marks(plan, mark)),
+        ("translated_route", routes),
+        ("translated_source", translates),
+    ]
+}
+
+/// Marks packets to protected destinations, unless a rule covers their source, which then keeps its address.
+fn marks(plan: &TrafficPlan, mark: u32) -> Vec<String> {
+    let (mut covered, mut marked) = (BTreeSet::new(), BTreeSet::new());
+    for (_, selector) in plan.outbound().filter(|(protect, _)| *protect) {
+        let (ip, _) = words(selector.family());
+        let source = range_text(&selector.source);
+        let destination = format!("{ip} daddr {}", range_text(&selector.destination));
+        covered.insert(format!("{ip} saddr {source} {destination} return"));
+        let set = format!("{destination} meta mark set {mark:#x} return");
+        marked.insert(format!("ct direction original {set}"));
+        marked.insert(format!(
+            "ct direction reply ct original {ip} daddr {source} {set}"
+        ));
+    }
+    covered.into_iter().chain(marked).collect()
+}

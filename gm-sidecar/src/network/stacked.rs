@@ -1,0 +1,120 @@
+//! Finds interfaces whose IP traffic belongs to another interface: ports of a bridge or bond, and parents of a VLAN.
+//!
+//! Firewall rules and routes see only the interface that has the addresses. Rules for the lower one would protect nothing.
+
+use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
+
+use super::NetworkError;
+use super::tunnels::{kind, name};
+
+/// A protected interface and the unprotected one that carries its IP traffic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stacked {
+    pub lower: String,
+    pub upper: String,
+}
+
+impl From<Stacked> for NetworkError {
+    fn from(Stacked { lower, upper }: Stacked) -> Self {
+        Self::Stacked { lower, upper }
+    }
+}
+
+/// Returns those of `interfaces` that are below an interface which is not among them. `addressed` holds the indices of the
+/// interfaces that have an address.
+pub(super) fn find(
+    links: &[LinkMessage],
+    addressed: &[u32],
+    interfaces: &[String],
+) -> Vec<Stacked> {
+    let is_protected = |link: &&LinkMessage| {
+        name(link).is_some_and(|it| interfaces.iter().any(|other| other == it))
+    };
+    let mut found = Vec::new();
+    for lower in links.iter().filter(is_protected) {
+        let (mut tops, mut next) = (Vec::new(), uppers(links, addressed, lower));
+        // The kernel allows no cycles.
+        while let Some(link) = next.pop() {
+            match uppers(links, addressed, link) {
+                above if above.is_empty() => tops.push(link),
+                above => next.extend(above),
+            }
+        }
+        if tops.iter().any(is_protected) {
+            continue;
+        }
+        found.extend(tops.into_iter().filter_map(|upper| {
+            let (lower, upper) = (name(lower)?.to_owned(), name(upper)?.to_owned());
+            Some(Stacked { lower, upper })
+        }));
+    }
+    found
+}
+
+/// Returns the interfaces directly above `link` that take over its IP traffic.
+fn uppers<'a>(
+    links: &'a [LinkMessage],
+    addressed: &[u32],
+    link: &LinkMessage,
+) -> Vec<&'a LinkMessage> {
+    let index = link.header.index;
+    let is_above = |other: &&LinkMessage| {
+        let is_controller = link
+            .attributes
+            .contains(&LinkAttribute::Controller(other.header.index));
+        let mut attributes = other.attributes.iter();
+        // The index of a parent in another network namespace says nothing about this one.
+        let is_child = other.attributes.contains(&LinkAttribute::Link(index))
+            && !attributes.any(|it| matches!(it, LinkAttribute::LinkNetNsId(_)));
+        match kind(other) {
+            // The members of a VRF keep their addresses.
+            Some(InfoKind::Vrf) => false,
+            Some(InfoKind::Vlan | InfoKind::MacVlan | InfoKind::IpVlan) => {
+                is_child && !addressed.contains(&index)
+            }
+            _ => is_controller,
+        }
+    };
+    links.iter().filter(is_above).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use rtnetlink::packet_route::link::LinkInfo;
+
+    use super::*;
+
+    fn link(index: u32, name: &str, kind: InfoKind, related: Option<LinkAttribute>) -> LinkMessage {
+        let mut link = LinkMessage::default();
+        link.header.index = index;
+        link.attributes.extend([
+            LinkAttribute::IfName(name.to_owned()),
+            LinkAttribute::LinkInfo(vec![LinkInfo::Kind(kind)]),
+        ]);
+        link.attributes.extend(related);
+        link
+    }
+
+    #[test]
+    fn the_interface_with_the_addresses_is_named() {
+        use LinkAttribute::{Controller, Link};
+        let links = [
+            link(1, "eth0", InfoKind::Veth, Some(Controller(2))),
+            link(2, "bond0", InfoKind::Bond, Some(Controller(3))),
+            link(3, "br0", InfoKind::Bridge, None),
+            link(4, "trunk", InfoKind::Veth, None),
+            link(5, "trunk.7", InfoKind::Vlan, Some(Link(4))),
+            link(6, "native", InfoKind::Veth, Some(Controller(8))),
+            link(7, "native.7", InfoKind::Vlan, Some(Link(6))),
+            link(8, "blue", InfoKind::Vrf, None),
+        ];
+        let uppers = |interfaces: &[&str]| -> Vec<String> {
+            let interfaces: Vec<String> = interfaces.iter().map(|&name| name.to_owned()).collect();
+            let found = find(&links, &[3, 5, 6, 7], &interfaces);
+            found.into_iter().map(|it| it.upper).collect()
+        };
+        assert_eq!(uppers(&["eth0"]), ["br0"]);
+        assert_eq!(uppers(&["trunk"]), ["trunk.7"]);
+        assert!(uppers(&["eth0", "br0", "trunk.7", "native"]).is_empty());
+    }
+}
