@@ -1,5 +1,9 @@
 //! Group member: encrypts the traffic of a pod, gateway or VM.
 
+/// Cipher libraries and growing buffers leave copies of keys in freed memory.
+#[global_allocator]
+static MEMORY: runtime::memory::Erasing = runtime::memory::Erasing;
+
 fn main() -> std::process::ExitCode {
     runtime::version::built_from(option_env!("GETVPN_COMMIT"));
     gm_sidecar::program::main()

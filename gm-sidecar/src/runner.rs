@@ -346,6 +346,7 @@ impl Runner {
                 self.health.block("data path", reason);
             }
         }
+        runtime::memory::erase_stack();
     }
 
     /// Leaves the groups and takes down everything but the firewall rules.

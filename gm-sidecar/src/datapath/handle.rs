@@ -254,6 +254,7 @@ impl Handle {
             &self.provider,
         )?;
         self.shared.installed.store(Arc::new(installed));
+        self.shared.wake_all();
         self.follow_mtu();
         if let Some(sa) = data_plane.associations.first()
             && sa.sender_id_bits

@@ -59,6 +59,9 @@ impl Sender {
                 backlog.shrink();
                 continue;
             }
+            if sources[1].any() == Some(true) {
+                self.shared.handle_wake(self.queue, Side::Out);
+            }
             let most = if busy_poll.one_by_one() { 1 } else { BATCH };
             let (mut reads, octets) = self.batch(most, &mut outbound, &mut wire, &mut backlog);
             busy_poll.brought(reads, octets);

@@ -97,6 +97,14 @@ impl Shared {
         &self.queues[queue].wake[side as usize]
     }
 
+    /// Handles a wakeup of the calling packet thread: keys may have ended, so it erases their copies on its stack.
+    #[cold]
+    pub(super) fn handle_wake(&self, queue: usize, side: Side) {
+        // The read fails only if the counter is already zero.
+        let _ = self.wake(queue, side).read();
+        runtime::memory::erase_stack();
+    }
+
     /// The counters of a queue.
     pub(super) fn totals(&self, queue: usize) -> &TrafficCounters {
         &self.queues[queue].totals
@@ -163,6 +171,11 @@ impl Shared {
     pub(super) fn stop(&self) {
         self.stop.store(true, Ordering::Release);
         self.begin();
+        self.wake_all();
+    }
+
+    /// Wakes every packet thread.
+    pub(super) fn wake_all(&self) {
         for wake in self.queues.iter().flat_map(|queue| &queue.wake) {
             // Only a full counter refuses, and then the thread is awake anyway.
             let _ = wake.write(1);

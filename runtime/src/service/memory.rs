@@ -40,6 +40,12 @@ unsafe impl GlobalAlloc for Erasing {
     }
 }
 
+/// Erases the part of this thread's stack that earlier calls have used, up to 256 KiB below the caller. Moves and cipher
+/// libraries leave copies of keys there.
+pub fn erase_stack() {
+    zeroize::zeroize_stack::<{ 256 * 1024 }>();
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
