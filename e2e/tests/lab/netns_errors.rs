@@ -1,36 +1,17 @@
 //! What users see when something is wrong: one clear line, the right exit code, nothing lost.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use e2e::rig::{Rig, example, root};
 use testbed::provision::certificates::{Authority, Subject};
 
+use super::support::programs::{program, run};
+
 const LIMIT: Duration = Duration::from_secs(120);
 /// The files of a member's certificate and its key.
 const CERTIFICATE: [&str; 2] = ["ike.pem", "ike.key"];
-
-fn program(name: &str) -> PathBuf {
-    let running = std::env::current_exe().expect("running program");
-    let beside = running
-        .parent()
-        .and_then(Path::parent)
-        .expect("target directory")
-        .join(name);
-    std::env::var_os("GETVPN_BIN_DIR")
-        .map_or(beside, |directory| PathBuf::from(directory).join(name))
-}
-
-/// Exit code and everything printed.
-fn run(command: &mut Command) -> (i32, String) {
-    let output = command.output().expect("runs");
-    let text = [output.stdout, output.stderr]
-        .map(|octets| String::from_utf8_lossy(&octets).into_owned())
-        .concat();
-    println!("{text}");
-    (output.status.code().unwrap_or(-1), text)
-}
 
 fn lab_up(text: &str) -> (i32, String) {
     let directory = tempfile::tempdir().expect("directory");

@@ -7,7 +7,7 @@ use std::time::Duration;
 use e2e::rig::{Rig, example, root};
 use testbed::namespace;
 
-use super::support::host::{Host, run};
+use super::support::host::{Host, at, run};
 
 /// Longer than anything takes, also on a busy machine.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -18,12 +18,7 @@ const GUEST: &str = "192.168.5.5";
 
 /// Hangs a host with all three addresses on a member, which becomes a gateway.
 fn host_behind(rig: &Rig, member: &str) -> Host {
-    let host = Host("gvt-behind".to_owned());
-    let _ = Command::new("ip")
-        .args(["netns", "delete", &host.0])
-        .status();
-    let made = Command::new("ip").args(["netns", "add", &host.0]).status();
-    assert!(made.expect("ip").success());
+    let host = Host::new("gvt-behind");
     let address = rig.lab.node(member).expect("node").addresses.ipv4;
     run(
         rig,
@@ -49,16 +44,6 @@ fn host_behind(rig: &Rig, member: &str) -> Host {
     at(&host, "ip link set lan up");
     at(&host, "ip route add default via 10.1.200.1");
     host
-}
-
-fn at(host: &Host, line: &str) {
-    let words = line.split(' ');
-    let output = Command::new("ip")
-        .args(["netns", "exec", &host.0])
-        .args(words)
-        .output();
-    let output = output.expect("ip");
-    assert!(output.status.success(), "{line}: {output:?}");
 }
 
 /// Whether packets between the two were encrypted, by those that crossed the core.

@@ -1,6 +1,7 @@
 //! What tests with tools of others share.
 
 pub(crate) mod endpoint;
+pub(crate) mod eviction;
 pub(crate) mod filter;
 pub(crate) mod forward;
 pub(crate) mod gdoid;
@@ -10,6 +11,7 @@ pub(crate) mod ike;
 pub(crate) mod ip;
 pub(crate) mod namespaces;
 pub(crate) mod pki;
+pub(crate) mod programs;
 pub(crate) mod prometheus;
 pub(crate) mod tools;
 pub(crate) mod transfer;

@@ -1,0 +1,113 @@
+//! Traffic keys that have ended are no longer in a member's memory.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use crds::admin::request::RekeyRequest;
+use e2e::rig::{Rig, example, root};
+use gikev2::Secret;
+use gikev2::exchange::authentication::Credentials;
+use gikev2::exchange::identity::IdentityPattern;
+use gikev2::initiator::{Config, Event, Initiator, Purpose, RegistrationParameters};
+use gikev2::wire::{IdType, Identification};
+use runtime::{clock, entropy};
+use testbed::namespace;
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Learns the group's traffic keys by registering with the credentials of `member`, whose process is not running.
+fn traffic_keys(rig: &Rig, member: &str) -> Vec<Secret> {
+    let node = rig.lab.node(member).expect("node");
+    let key = std::fs::read_to_string(node.configuration.with_file_name("psk.key"));
+    let key = hex::decode(key.expect("a key").trim()).expect("hexadecimal");
+    let parameters = RegistrationParameters {
+        group: Identification::group(rig.lab.groups[0].policy.group_id),
+        capabilities: Vec::new(),
+        sender_ids: Some(1),
+        acknowledges: false,
+        used_traffic_keys: Vec::new(),
+    };
+    let config = Config::new(
+        Identification::fqdn(node.identity.trim_start_matches("FQDN:")),
+        Credentials::PreSharedKey(Secret::new(key)),
+        vec![IdentityPattern::new(IdType::FQDN, "*.keyserver.getvpn")],
+        Purpose::Registration(parameters),
+    );
+    let bind = || Ok(UdpSocket::bind((node.addresses.ipv4, 848)).expect("bound"));
+    let socket = namespace::inside(&node.namespace, bind).expect("a namespace");
+    socket.set_read_timeout(Some(LIMIT)).expect("a timeout");
+    let local = socket.local_addr().expect("bound");
+    let server = SocketAddr::from((rig.lab.node("ks-0").expect("node").addresses.ipv4, 848));
+    let mut initiator = Initiator::new(config, local, server, clock::now(), &mut entropy::fill);
+    let mut buffer = vec![0; 65_535];
+    loop {
+        while let Some(transmit) = initiator.poll_transmit() {
+            socket
+                .send_to(&transmit.payload, transmit.remote)
+                .expect("sent");
+        }
+        let (length, remote) = socket.recv_from(&mut buffer).expect("a response");
+        let (now, unix) = (clock::now(), clock::since_epoch().as_secs());
+        initiator.handle_datagram(
+            now,
+            unix,
+            local,
+            remote,
+            &buffer[..length],
+            &mut entropy::fill,
+        );
+        while let Some(event) = initiator.poll_event() {
+            match event {
+                Event::Registered(registration) => {
+                    return registration.data.into_iter().map(|(_, key)| key).collect();
+                }
+                Event::Authenticated { .. } => {}
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+}
+
+#[test]
+fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
+    if !root() {
+        return;
+    }
+    let rig = Rig::up(&example("quickstart.yaml"), "memory", Some(3)).expect("lab");
+    assert_eq!(rig.ping_all().expect("ping"), (6, 6));
+    let process = rig.lab.node("m-1").expect("node").process;
+    let pid = process
+        .expect("it runs")
+        .pid
+        .try_into()
+        .expect("a process ID");
+    rig.kill("m-3").expect("killed");
+    // The first keys arrive by registration, the second ones by a rekey.
+    for _ in 0..2 {
+        let keys = traffic_keys(&rig, "m-3");
+        // A key schedule begins with the key, but its halves may lie apart.
+        let halves = || keys.iter().flat_map(|key| key.as_bytes()[..32].chunks(16));
+        let copies = || -> usize {
+            halves()
+                .map(|half| processes::copies_in_memory(pid, half).expect("memory"))
+                .sum()
+        };
+        let traffic = rig.traffic("m-1", "m-2", 200).expect("traffic");
+        let back = rig.traffic("m-2", "m-1", 200).expect("traffic");
+        assert!(copies() >= halves().count());
+        assert!(
+            traffic.stop().expect("traffic").received > 0
+                && back.stop().expect("traffic").received > 0
+        );
+        let replace = RekeyRequest {
+            replace: true,
+            ..RekeyRequest::default()
+        };
+        rig.rekey(&replace).expect("committed");
+        Rig::wait_for("the keys to be erased", LIMIT, || match copies() {
+            0 => Ok(Some(())),
+            left => anyhow::bail!("{left} copies are left"),
+        })
+        .expect("erased");
+    }
+}

@@ -1,0 +1,163 @@
+//! Key servers that come back with old or empty volumes: no nonce repeats, and evicted members stay out.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use e2e::rig::{Rig, example, root};
+use tempfile::TempDir;
+use testbed::admin::Admin;
+
+use super::support::eviction::{LIMIT, assert_cut_off};
+
+const KEY_SERVERS: [&str; 3] = ["ks-0", "ks-1", "ks-2"];
+
+fn volume(rig: &Rig, key_server: &str) -> PathBuf {
+    let node = rig.lab.node(key_server).expect("node");
+    node.configuration.with_file_name("data")
+}
+
+/// Copies the volumes of these key servers, one at a time, so that the others keep their quorum.
+fn snapshot(rig: &mut Rig, key_servers: &[&str]) -> TempDir {
+    let snapshots = tempfile::tempdir().expect("directory");
+    for name in key_servers {
+        rig.kill(name).expect("killed");
+        copy(volume(rig, name), snapshots.path().join(name));
+        rig.heal(name).expect("serving");
+    }
+    snapshots
+}
+
+/// Kills these key servers and starts them from their snapshots.
+fn restore(rig: &mut Rig, snapshots: &TempDir, key_servers: &[&str]) {
+    for name in key_servers {
+        rig.kill(name).expect("killed");
+        std::fs::remove_dir_all(volume(rig, name)).expect("removed");
+        copy(snapshots.path().join(name), volume(rig, name));
+    }
+    start(rig, key_servers);
+}
+
+fn start(rig: &mut Rig, key_servers: &[&str]) {
+    for name in key_servers {
+        rig.start(name).expect("started");
+    }
+    for name in key_servers {
+        rig.heal(name).expect("serving");
+    }
+}
+
+fn copy(from: PathBuf, to: PathBuf) {
+    let copied = Command::new("cp").arg("-a").args([from, to]).status();
+    assert!(copied.expect("cp").success());
+}
+
+fn restart(rig: &mut Rig, member: &str) {
+    rig.kill(member).expect("killed");
+    let ready = |status: &serde_json::Value| status["ready"] == true;
+    rig.start_until(member, "the member to be ready", ready)
+        .expect("ready");
+}
+
+/// Waits until the key servers list m-3 as evicted, and checks that it is cut off although it registers again.
+fn assert_still_evicted(rig: &mut Rig) {
+    let (admin, group) = (Admin::new(rig.lab.lab_name()).expect("admin"), rig.group());
+    Rig::wait_for("the eviction to be listed", LIMIT, || {
+        let listed = admin.group_call(&rig.lab, &group, async |client| {
+            client.evicted(&group).await
+        })?;
+        Ok((listed.len() == 1).then_some(()))
+    })
+    .expect("m-3 is evicted");
+    assert_cut_off(rig, "m-3");
+    rig.kill("m-3").expect("killed");
+    let refused = |status: &serde_json::Value| status["groups"][0]["reason"] == "NotAuthorized";
+    rig.start_until("m-3", "m-3 to be refused", refused)
+        .expect("refused");
+}
+
+#[test]
+fn old_snapshots_of_all_key_servers_repeat_no_nonce_and_lose_no_packet() {
+    if !root() {
+        return;
+    }
+    let mut rig = Rig::up(&example("quickstart.yaml"), "restore-all", Some(4)).expect("lab");
+    let snapshots = snapshot(&mut rig, &KEY_SERVERS);
+    let watch = rig.watch().expect("capture");
+    // The snapshots do not know the Sender-ID that m-1 gets here.
+    restart(&mut rig, "m-1");
+    assert_eq!(rig.ping_all().expect("ping"), (12, 12));
+    let before = rig.active_spi("m-1").expect("status");
+    let streams = [("m-1", "m-3"), ("m-3", "m-4"), ("m-4", "m-1")];
+    let streams = streams.map(|(from, to)| rig.traffic(from, to, 200).expect("traffic"));
+
+    rig.kill_key_servers().expect("killed");
+    restore(&mut rig, &snapshots, &KEY_SERVERS);
+    restart(&mut rig, "m-2");
+    let pinged = rig.ping_all().expect("ping");
+    let reports = streams.map(|stream| stream.stop().expect("traffic"));
+    let audit = watch.finish().expect("capture");
+    println!("{audit:?}\n{reports:?}");
+    assert!(audit.is_clean() && audit.esp_in_udp > 0, "{audit:?}");
+    assert_eq!(pinged, (12, 12));
+    assert!(
+        reports.iter().all(|it| it.sent > 0 && it.lost() == 0),
+        "{reports:?}"
+    );
+    assert_ne!(rig.active_spi("m-1").expect("status"), before);
+}
+
+#[test]
+fn an_eviction_survives_old_snapshots_of_two_key_servers() {
+    if !root() {
+        return;
+    }
+    let mut rig = Rig::up(&example("quickstart.yaml"), "restore-two", Some(3)).expect("lab");
+    let two = ["ks-0", "ks-1"];
+    let snapshots = snapshot(&mut rig, &two);
+    let watch = rig.watch().expect("capture");
+    rig.evict("m-3").expect("evicted");
+    assert_cut_off(&rig, "m-3");
+
+    // The third key server runs, and the restored ones copy its log.
+    restore(&mut rig, &snapshots, &two);
+    assert_still_evicted(&mut rig);
+
+    // The third key server is down while the restored ones elect a primary, and repeats the eviction when it returns.
+    rig.kill_key_servers().expect("killed");
+    restore(&mut rig, &snapshots, &two);
+    start(&mut rig, &["ks-2"]);
+    assert_still_evicted(&mut rig);
+    let audit = watch.finish().expect("capture");
+    assert!(audit.is_clean(), "{audit:?}");
+}
+
+#[test]
+fn members_register_again_after_all_volumes_were_lost_and_can_be_evicted() {
+    if !root() {
+        return;
+    }
+    let mut rig = Rig::up(&example("quickstart.yaml"), "restore-none", Some(3)).expect("lab");
+    let watch = rig.watch().expect("capture");
+    rig.kill_key_servers().expect("killed");
+    for name in KEY_SERVERS {
+        std::fs::remove_dir_all(volume(&rig, name)).expect("removed");
+        std::fs::create_dir(volume(&rig, name)).expect("created");
+    }
+    start(&mut rig, &KEY_SERVERS);
+    let (admin, policy) = (
+        Admin::new(rig.lab.lab_name()).expect("admin"),
+        &rig.lab.groups[0].policy,
+    );
+    let put = admin.group_call(&rig.lab, &policy.name, async |client| {
+        client.put_group(policy).await
+    });
+    put.expect("accepted");
+    Rig::wait_for("all members to register again", LIMIT, || {
+        Ok((rig.member_rows()?.len() == 3).then_some(()))
+    })
+    .expect("registered");
+    rig.evict("m-3").expect("evicted");
+    assert_cut_off(&rig, "m-3");
+    let audit = watch.finish().expect("capture");
+    assert!(audit.is_clean(), "{audit:?}");
+}
