@@ -16,7 +16,7 @@ const LEASE: Duration = Duration::from_millis(1_500);
 /// Whether two key servers run and speak with each other both ways, for every pair.
 pub(super) type Links = Vec<Vec<bool>>;
 
-/// What the consensus asks a key server about.
+/// The state of a key server that elections and proposals depend on.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Standing {
     /// Whether it is a witness in an election.

@@ -297,7 +297,7 @@ impl Enforcement {
     pub(super) async fn verify_interfaces(&mut self, network: &Network) {
         let checked = network.stacked().await.and_then(|mut stacked| {
             for stacked in &stacked {
-                if !self.guard.interfaces.contains(&stacked.upper) {
+                if !self.protects(&stacked.upper) {
                     self.guard.interfaces.push(stacked.upper.clone());
                     self.stale = true;
                     let error = NetworkError::from(stacked.clone());

@@ -5,21 +5,20 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{VoteRequest, VoteResponse};
+use openraft::raft::VoteRequest;
 use runtime::tell;
 
 use super::consensus::Links;
 use super::state_machine::Application;
-use super::transport::{Answer, Lane, Request};
+use super::transport::{Answer, Request};
 use crate::messages;
-use crate::raft_types::{LogId, Types, Vote};
+use crate::raft_types::{LogId, Vote};
 
 /// Time to wait for a silent voter, in longest election timeouts.
 const SILENT_VOTER_TIMEOUT: u32 = 3;
 
-/// What the other key servers responded to a pre-vote.
+/// Summary of the other key servers' responses to a pre-vote.
 #[derive(Debug, Default)]
 struct Survey {
     /// Whether a majority would vote for this node.
@@ -63,28 +62,15 @@ pub(super) async fn control_elections<A: Application>(links: Links<A>) {
 
 async fn survey<A: Application>(links: &Links<A>, last: Option<LogId>) -> Survey {
     let own = links.store.node_id();
-    let membership = links
-        .raft
-        .metrics()
-        .borrow_watched()
-        .membership_config
-        .clone();
-    let others = membership.nodes().filter(|(id, _)| **id != own);
-    let responses = others.map(async |(&id, node)| {
-        // With the highest term, the response depends only on the peer's log and on whether it has a leader.
-        let request = Request::PreVote(VoteRequest::new(Vote::new(u64::MAX, own), last));
-        let (address, timeout) = (&node.raft_address, links.timing.election_minimum);
-        match links
-            .peers
-            .call(address, Lane::Control, id, request, timeout)
-            .await
-        {
-            Ok(Answer::PreVote(response)) => (id, Some(response)),
-            _ => (id, None::<VoteResponse<Types>>),
-        }
-    });
+    let membership = links.membership();
+    // With the highest term, the response depends only on the peer's log and on whether it has a leader.
+    let request = || Request::PreVote(VoteRequest::new(Vote::new(u64::MAX, own), last));
     let (mut survey, mut votes) = (Survey::default(), 1);
-    for (id, response) in join_all(responses).await {
+    for (id, response) in links.call_others(&membership, request).await {
+        let response = match response {
+            Some(Answer::PreVote(response)) => Some(response),
+            _ => None,
+        };
         let ahead = response.as_ref().is_some_and(|it| it.last_log_id > last);
         survey.may_diverge |= ahead || response.is_none();
         if membership.voter_ids().any(|voter| voter == id) {

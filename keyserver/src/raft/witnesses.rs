@@ -5,6 +5,7 @@
 //! a field that Raft does not need. The leader holds every committed entry if each majority contains a witness.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use futures::future::join_all;
 use openraft::async_runtime::WatchReceiver;
@@ -14,7 +15,7 @@ use tokio::sync::watch;
 use super::consensus::Links;
 use super::state_machine::Application;
 use super::transport::{Answer, Lane, Request};
-use crate::raft_types::{NodeId, Types, Vote};
+use crate::raft_types::{NodeId, StoredMembership, Types, Vote};
 
 /// The responses to this node's last election; clones share them.
 #[derive(Clone, Default)]
@@ -78,35 +79,44 @@ impl<A: Application> Links<A> {
     /// may have forgotten another leader that they elected in between.
     pub(super) async fn is_followed_by_witnesses(&self, term: u64) -> bool {
         let own = self.store.node_id();
-        let membership = self
-            .raft
-            .metrics()
-            .borrow_watched()
-            .membership_config
-            .clone();
-        let others = membership.nodes().filter(|(id, _)| **id != own);
-        let responses = others.map(async |(&id, node)| {
-            // A follower rejects this request without changing anything.
-            let request = Request::Vote(VoteRequest::new(Vote::new(term, own), None));
-            let (address, timeout) = (&node.raft_address, self.timing.election_minimum);
-            let response = self
-                .peers
-                .call(address, Lane::Control, id, request, timeout);
-            let Ok(Answer::Vote(response)) = response.await else {
+        // A follower rejects this request without changing anything.
+        let request = || Request::Vote(VoteRequest::new(Vote::new(term, own), None));
+        let responses = self.call_others(&self.membership(), request).await;
+        let witnesses = responses.into_iter().filter_map(|(id, response)| {
+            let Some(Answer::Vote(response)) = response else {
                 return None;
             };
             let follows = response.vote == Vote::new_committed(term, own);
             (follows && response.last_log_id.is_some()).then_some(id)
         });
-        let witnesses: Vec<NodeId> = join_all(responses).await.into_iter().flatten().collect();
+        let witnesses: Vec<NodeId> = witnesses.collect();
         self.has_witnesses(&self.voter_sets(), |id| witnesses.contains(&id))
+    }
+
+    /// Sends a request to every other node of `membership`. A node that does not respond in time has no response.
+    pub(super) async fn call_others(
+        &self,
+        membership: &StoredMembership,
+        request: impl Fn() -> Request,
+    ) -> Vec<(NodeId, Option<Answer>)> {
+        let (own, timeout) = (self.store.node_id(), self.timing.election_minimum);
+        let others = membership.nodes().filter(|(id, _)| **id != own);
+        let calls = others.map(async |(&id, node)| {
+            let call = self
+                .peers
+                .call(&node.raft_address, Lane::Control, id, request(), timeout);
+            (id, call.await.ok())
+        });
+        join_all(calls).await
+    }
+
+    pub(super) fn membership(&self) -> Arc<StoredMembership> {
+        Arc::clone(&self.raft.metrics().borrow_watched().membership_config)
     }
 
     /// Returns the voters: one set, or two while the membership changes.
     fn voter_sets(&self) -> Vec<BTreeSet<NodeId>> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.get_joint_config().clone()
+        self.membership().get_joint_config().clone()
     }
 
     fn has_witnesses(

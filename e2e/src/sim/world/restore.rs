@@ -48,7 +48,7 @@ impl World {
     pub(super) fn truncate(&mut self, length: usize) {
         self.say(|| format!("the log continues after entry {length}"));
         self.audit.truncated(length);
-        // The simulation keeps one log. Whoever has applied the removed entries keeps them in a snapshot.
+        // The simulation keeps one log. A key server that has applied the removed entries keeps them in a snapshot.
         for (server, copy) in self.servers.iter_mut().zip(&self.consensus.copies) {
             if copy.diverged {
                 server.save();

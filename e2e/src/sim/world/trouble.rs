@@ -120,7 +120,7 @@ impl World {
         core.handle_admin(now, request, &mut self.entropy).is_ok()
     }
 
-    /// Restarts a key server from its disk. It leads no more, and is told who does.
+    /// Restarts a key server from its disk. It loses its leadership and learns the current leader.
     pub(super) fn restart(&mut self, number: usize) {
         self.servers[number].restart(self.now, &mut self.entropy);
         let diverged = self.consensus.copies[number].diverged;
