@@ -9,11 +9,18 @@ const SYN: u8 = 0x02;
 const OPTION_END: u8 = 0;
 const OPTION_NOTHING: u8 = 1;
 const OPTION_SEGMENT_SIZE: u8 = 2;
+/// TCP-AO (RFC 5925), whose MAC covers the other options.
+const OPTION_AUTHENTICATION: u8 = 29;
+/// Bytes of the timestamp option, which every segment of a bulk stream carries.
+const TIMESTAMPS: u16 = 12;
+/// The payload of a full segment is rounded down to a multiple of this. Otherwise the kernel copies to an address a few bytes
+/// ahead of the source within a page, which takes fifteen times as long on AMD Zen 3.
+const PAYLOAD_STEP: u16 = 8;
 /// Smaller is never written: RFC 9293 requires hosts to take 536 octets of IPv4.
 const FLOOR: u16 = 536;
 
-/// Lowers the MSS option of a SYN so that packets stay within `largest` octets; the checksum,
-/// which must be complete, follows. Anything else is left alone. Says whether it changed.
+/// Lowers the MSS option of a SYN so that packets stay within `largest` bytes and full segments are fast to copy. Updates the
+/// checksum, which must be complete. Returns whether the packet changed.
 pub fn clamp(packet: &mut [u8], header: &Header, largest: usize) -> bool {
     if header.protocol != protocol::TCP || header.fragment != Fragment::Whole {
         return false;
@@ -35,32 +42,35 @@ pub fn clamp(packet: &mut [u8], header: &Header, largest: usize) -> bool {
         return false;
     }
     let end = (usize::from(offset >> 4) * 4).min(transport.len());
-    let mut at = 20;
-    while at < end {
-        match transport[at] {
-            OPTION_END => return false,
-            OPTION_NOTHING => at += 1,
-            kind => {
-                let Some(&length) = transport.get(at + 1) else {
-                    return false;
-                };
-                let length = usize::from(length);
-                if length < 2 || at + length > end {
-                    return false;
-                }
-                if kind == OPTION_SEGMENT_SIZE && length == 4 {
-                    return lower(transport, at + 2, limit);
-                }
-                at += length;
-            }
+    let (mut at, mut segment_size, mut authenticated) = (20, None, false);
+    while at < end && transport[at] != OPTION_END {
+        if transport[at] == OPTION_NOTHING {
+            at += 1;
+            continue;
         }
+        let length = transport
+            .get(at + 1)
+            .map_or(0, |length| usize::from(*length));
+        if length < 2 || at + length > end {
+            break;
+        }
+        match transport[at] {
+            OPTION_SEGMENT_SIZE if length == 4 => segment_size = segment_size.or(Some(at + 2)),
+            OPTION_AUTHENTICATION => authenticated = true,
+            _ => {}
+        }
+        at += length;
     }
-    false
+    segment_size.is_some_and(|at| lower(transport, at, limit, !authenticated))
 }
 
-fn lower(transport: &mut [u8], at: usize, limit: u16) -> bool {
+fn lower(transport: &mut [u8], at: usize, limit: u16, round: bool) -> bool {
     let before = [transport[at], transport[at + 1]];
-    if u16::from_be_bytes(before) <= limit {
+    let mut limit = limit.min(u16::from_be_bytes(before));
+    if round && limit > FLOOR {
+        limit = (limit - (limit - TIMESTAMPS) % PAYLOAD_STEP).max(FLOOR);
+    }
+    if limit == u16::from_be_bytes(before) {
         return false;
     }
     let after = limit.to_be_bytes();
@@ -133,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_fitting_size_and_broken_options_are_left_alone() {
-        assert!(!clamped(&[2, 4, 0x05, 0x00], 1420).0);
+        assert!(!clamped(&[2, 4, 0x05, 0x04], 1420).0);
         assert!(
             !clamped(&[3, 0, 2, 4], 1420).0,
             "an option of no length ends the search"
@@ -143,6 +153,16 @@ mod tests {
             "an option beyond the header too"
         );
         assert!(!clamped(&[], 1420).0);
+    }
+
+    #[test]
+    fn the_payload_of_a_full_segment_is_rounded_unless_the_options_are_authenticated() {
+        let [announced, rounded] =
+            [1386_u16, 1380].map(|size| [[2, 4], size.to_be_bytes()].concat());
+        assert_eq!(clamped(&announced, 1426), (true, rounded));
+        let authenticated = [&announced[..], &[OPTION_AUTHENTICATION, 4, 0, 0]].concat();
+        assert!(!clamped(&authenticated, 1426).0);
+        assert!(!clamped(&[2, 4, 0x02, 0x18], 1426).0, "536 is the minimum");
     }
 
     #[test]

@@ -15,11 +15,6 @@ use crate::spd::{AccessList, Verdict};
 /// Below it the kernel takes IPv6 away from a device, and then refuses the routes to it. What does not fit the path is
 /// sent in fragments or answered as too big.
 const LEAST_TUN_MTU: u16 = 1280;
-/// Octets of IPv4 and TCP headers with time stamps: what a segment of a bulk stream has before its payload.
-const STREAM_HEADERS: u16 = 52;
-/// The payload of a full segment is a multiple of this. Applications' writes then end where the kernel's next copy begins well:
-/// on AMD processors one to an address a few octets ahead of its source, in the page, takes fifteen times as long.
-const STREAM_STEP: u16 = 8;
 
 /// Why a data plane was refused; the one installed before stays in force.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -322,11 +317,9 @@ impl Installed {
         self.link_mtu
     }
 
-    /// Octets of the largest inner packet that every SA carries, less a few so that full TCP segments have a good length, but
-    /// never so few that IPv6 would leave the device: the TUN's MTU.
+    /// Returns the MTU of the TUN device: the largest inner packet that every SA carries, but at least the minimum of IPv6.
     pub fn inner_mtu(&self) -> u16 {
-        let over = self.inner_mtu.saturating_sub(STREAM_HEADERS) % STREAM_STEP;
-        (self.inner_mtu - over).max(LEAST_TUN_MTU)
+        self.inner_mtu.max(LEAST_TUN_MTU)
     }
 
     /// The SAs with this SPI: one for each group that uses it.

@@ -201,6 +201,7 @@ fn the_segment_size_of_a_new_connection_is_lowered() {
     // The IPv4 SA alone decides for an IPv4 connection.
     let fits = 1500 - 20 - 8 - 16 - 16 - 2;
     assert!(fits >= largest);
-    expected.options[2..].copy_from_slice(&(fits as u16 - 40).to_be_bytes());
+    expected.options[2..].copy_from_slice(&1396_u16.to_be_bytes());
+    assert_eq!(fits - 40, 1398, "before rounding");
     assert_eq!(received(&member), [expected.build()]);
 }
