@@ -2,9 +2,9 @@ apiVersion: v2
 name: getvpn
 description: Group encrypted transport VPN for Kubernetes, the operator with its admission webhook and enrolment endpoint
 type: application
-version: 0.1.0
-appVersion: 0.1.0
-kubeVersion: ">=1.33.0-0"
+version: 0.2.0
+appVersion: 0.2.0
+kubeVersion: ">=1.31.0-0"
 keywords:
   - encryption
   - getvpn

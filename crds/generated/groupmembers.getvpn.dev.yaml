@@ -115,7 +115,7 @@ spec:
                       type: string
                       x-kubernetes-validations:
                       - message: must be a CIDR without host bits, for example '10.0.0.0/8'
-                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                        rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
                     destinationPorts:
                       description: Destination ports; any by default. Only for TCP and UDP.
                       items:
@@ -172,7 +172,7 @@ spec:
                       type: string
                       x-kubernetes-validations:
                       - message: must be a CIDR without host bits, for example '10.0.0.0/8'
-                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                        rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
                     sourcePorts:
                       description: Source ports; any by default. Only for TCP and UDP.
                       items:
@@ -458,7 +458,7 @@ spec:
                           type: string
                           x-kubernetes-validations:
                           - message: must be a CIDR without host bits, for example '10.0.0.0/8'
-                            rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                            rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
                         destinationPorts:
                           description: Destination ports; any by default. Only for TCP and UDP.
                           items:
@@ -515,7 +515,7 @@ spec:
                           type: string
                           x-kubernetes-validations:
                           - message: must be a CIDR without host bits, for example '10.0.0.0/8'
-                            rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                            rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
                         sourcePorts:
                           description: Source ports; any by default. Only for TCP and UDP.
                           items:

@@ -35,8 +35,8 @@ pub struct Cli {
 pub enum Command {
     /// Protect the interfaces, register and encrypt until stopped
     Run(RunArguments),
-    /// Check the configuration file and the files it names, change nothing
-    Check(ConfigArgument),
+    /// Check the configuration, the files it names, and this host's interfaces; change nothing
+    Check(CheckArguments),
     /// Remove what a member left in the kernel: firewall rules, routes, device
     Cleanup(ConfigArgument),
     /// Show the state of a running member
@@ -140,6 +140,17 @@ pub struct ConfigArgument {
     /// Configuration file
     #[arg(long, env = "GETVPN_CONFIG", value_name = "FILE")]
     pub config: PathBuf,
+}
+
+/// Arguments of `check`.
+#[derive(Args, Clone, Debug)]
+pub struct CheckArguments {
+    /// The configuration to check
+    #[command(flatten)]
+    pub file: ConfigArgument,
+    /// Check only the files, for a member that will run on another host
+    #[arg(long)]
+    pub files_only: bool,
 }
 
 /// Which running member.

@@ -112,6 +112,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn the_kernels_word_that_the_machine_is_a_copy_is_heard_and_nothing_else_is_taken_for_it() {
         in_own_network(|| {
             let runtime = crate::own_network::runtime();

@@ -5,6 +5,6 @@
 static MEMORY: runtime::memory::Erasing = runtime::memory::Erasing;
 
 fn main() -> std::process::ExitCode {
-    runtime::version::built_from(option_env!("GETVPN_COMMIT"));
+    runtime::set_version!();
     gm_sidecar::program::main()
 }

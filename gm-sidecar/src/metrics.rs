@@ -262,7 +262,7 @@ mod tests {
             concat!(
                 "getvpn_member_build_info{version=\"",
                 env!("CARGO_PKG_VERSION"),
-                "\",commit=\"\"} 1"
+                "-dev\",commit=\"\"} 1"
             ),
             "getvpn_member_drops_total{reason=\"unknown_spi\"} 3.0",
             "getvpn_member_replay_windows 5.0",

@@ -113,7 +113,6 @@ mod tests {
 
     use super::*;
     use crate::guard::nft;
-    use crate::own_network::is_root;
 
     fn policies() -> NetworkPolicies {
         let policies = json!({
@@ -143,9 +142,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn the_kernel_accepts_the_rules() {
-        if is_root() {
-            nft(&["-c", "-f", "-"], &ruleset("pod", "getvpn0", &policies())).expect("accepted");
-        }
+        nft(&["-c", "-f", "-"], &ruleset("pod", "getvpn0", &policies())).expect("accepted");
     }
 }

@@ -56,7 +56,7 @@ pub fn main() -> ExitCode {
     let outcome = match cli.command {
         None => run(cli.run),
         Some(Command::Run(arguments)) => run(arguments),
-        Some(Command::Check(arguments)) => check(&arguments.config),
+        Some(Command::Check(arguments)) => check(&arguments.file.config, arguments.files_only),
         Some(Command::Cleanup(arguments)) => cleanup(&arguments.config),
         Some(Command::Status(arguments)) => status(&arguments),
         Some(Command::Reregister(arguments)) => reregister(&arguments),
@@ -91,8 +91,9 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
     if std::io::stdin().is_terminal() {
         // Whoever types this may sit behind an interface that it closes.
         let config = Config::load(&path).map_err(refuse_untouched)?;
-        let faults = runtime()?.block_on(check::faults(&config));
-        faults.map_err(refuse_untouched)?;
+        check::credentials(&config).map_err(refuse_untouched)?;
+        let interfaces = runtime()?.block_on(check::interfaces(&config));
+        interfaces.map_err(refuse_untouched)?;
     }
     // Before anything else: from here on nothing leaves that must not.
     let (config, guarded) = runtime()?.block_on(async {
@@ -203,14 +204,20 @@ fn in_pod() -> Result<(), Failure> {
     handed_over.map_err(|error| Failure::running(format!("cannot hand over: {error}")))
 }
 
-fn check(path: &Path) -> Result<(), Failure> {
+fn check(path: &Path, files_only: bool) -> Result<(), Failure> {
     let config = Config::load(path).map_err(Failure::usage)?;
-    let doubts = runtime()?
-        .block_on(check::faults(&config))
-        .map_err(Failure::usage)?;
+    let doubts = check::credentials(&config).map_err(Failure::usage)?;
+    if !files_only {
+        runtime()?
+            .block_on(check::interfaces(&config))
+            .map_err(Failure::usage)?;
+    }
     answer(format_args!("{}: valid\n", path.display()))?;
     for warning in doubts.into_iter().chain(check::warnings(&config)) {
         answer(format_args!("warning: {warning}\n"))?;
+    }
+    if files_only {
+        return Ok(());
     }
     for obstacle in check::obstacles(&config) {
         answer(format_args!("warning: `run` would end here: {obstacle}\n"))?;

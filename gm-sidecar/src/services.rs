@@ -162,7 +162,6 @@ mod tests {
 
     use super::*;
     use crate::guard::nft;
-    use crate::own_network::is_root;
 
     fn endpoint(last: u8, state: EndpointState) -> Endpoint {
         Endpoint {
@@ -214,10 +213,8 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn the_kernel_accepts_the_rules() {
-        if !is_root() {
-            return;
-        }
         let mut all = services(
             vec![
                 endpoint(3, EndpointState::Ready),

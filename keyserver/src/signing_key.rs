@@ -248,6 +248,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs openssl"]
     fn openssl_opens_an_exported_key_and_we_open_what_openssl_wrote() {
         let key = generate(SignatureAlgorithm::RsaPss3072).expect("generated");
         let pem = export(&key.private_key, PASSPHRASE).expect("exported");

@@ -9,10 +9,13 @@ mod lab;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
+use runtime::version;
+use serde_json::json;
 
 use crate::cli::completion::{self, Completer};
-use crate::cli::{Arguments, Command, ImportCommand, Output};
+use crate::cli::{Arguments, Command, ImportCommand};
 use crate::cluster::error::ClusterError;
+use crate::cluster::table::whole;
 use crate::explain::{Question, explain};
 use crate::import::cisco_ios::Addresses;
 use testbed::error::LabError;
@@ -52,18 +55,11 @@ impl Failure {
 }
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
-    let is_text = matches!(
-        arguments.command,
-        Command::Explain { .. } | Command::Version
-    );
-    if is_text && arguments.cluster.output != Output::Table {
-        let message = "this command answers in words only; leave out `--output`";
-        return Err(Failure::usage(message));
-    }
+    let output = arguments.cluster.output;
     match arguments.command {
         Command::Cluster(command) => cluster::run(&arguments.cluster, command),
         #[cfg(target_os = "linux")]
-        Command::Lab(command) => Ok(lab::run(command, arguments.cluster.output)?),
+        Command::Lab(command) => Ok(lab::run(command, output)?),
         #[cfg(not(target_os = "linux"))]
         Command::Lab(_) => Err(Failure::Lab(LabError::Environment(
             "a lab needs the network namespaces of Linux: run this command on a Linux host or in a Linux virtual machine"
@@ -98,8 +94,13 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
                 protocol,
                 ports: ports.first().copied().zip(ports.get(1).copied()),
             };
-            for line in explain(&resources, &question)? {
-                say!("{line}");
+            let explanations = explain(&resources, &question)?;
+            if output.is_whole() {
+                say_text!("{}", whole(output, &explanations));
+                return Ok(ExitCode::SUCCESS);
+            }
+            for explanation in explanations {
+                say!("{explanation}");
             }
             Ok(ExitCode::SUCCESS)
         }
@@ -120,8 +121,13 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
             }
             Ok(ExitCode::SUCCESS)
         }
+        Command::Version if output.is_whole() => {
+            let build = json!({ "version": version::number(), "commit": version::commit() });
+            say_text!("{}", whole(output, &build));
+            Ok(ExitCode::SUCCESS)
+        }
         Command::Version => {
-            say!("kubectl-getvpn {}", runtime::version::text());
+            say!("kubectl-getvpn {}", version::text());
             Ok(ExitCode::SUCCESS)
         }
     }

@@ -3,11 +3,14 @@
 
 mod question;
 
+use std::fmt;
+
 use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{Flow, GroupMember, MemberDirection};
 use operator_core::bypass_pods::without_pods;
 use operator_core::explain::{Answer, rules_in_order};
 use operator_core::group_member::coverage::in_clear;
+use serde::Serialize;
 
 pub(crate) use question::{Question, protocol};
 
@@ -19,9 +22,32 @@ use testbed::resources::Resources;
 /// Ports of registrations and rekeys.
 const REGISTRATION_PORTS: [u16; 2] = [848, 4500];
 
-/// One line for each group, and for the groups that members have together.
+/// What happens to the packet when a member of these groups sends it.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct Explanation {
+    groups: Vec<String>,
+    /// The GroupMember that sends, if the result differs between GroupMembers.
+    group_member: Option<String>,
+    result: String,
+}
+
+impl fmt::Display for Explanation {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.groups.join(" and "))?;
+        if let Some(member) = &self.group_member {
+            write!(formatter, ", sent by `{member}`")?;
+        }
+        write!(formatter, ": {}", self.result)
+    }
+}
+
+/// One explanation for each group, and for the groups that members have together.
 /// Fails when the packet cannot exist, or a policy cannot be built.
-pub(crate) fn explain(resources: &Resources, question: &Question) -> Result<Vec<String>, LabError> {
+pub(crate) fn explain(
+    resources: &Resources,
+    question: &Question,
+) -> Result<Vec<Explanation>, LabError> {
     question.check()?;
     let policies = resources
         .groups
@@ -70,14 +96,17 @@ fn of_members(
     resources: &Resources,
     policies: &[&GroupPolicy],
     question: &Question,
-) -> Vec<String> {
-    let names: Vec<&str> = policies.iter().map(|policy| policy.name.as_str()).collect();
-    let names = names.join(" and ");
+) -> Vec<Explanation> {
+    let explanation = |group_member, result: &str| Explanation {
+        groups: policies.iter().map(|policy| policy.name.clone()).collect(),
+        group_member,
+        result: result.to_owned(),
+    };
     let joins = |it: &&GroupMember| policies.iter().any(|of| of.name == it.spec.group_ref.name);
     let members: Vec<&GroupMember> = resources.members.iter().filter(joins).collect();
     if policies.len() > 1 || members.is_empty() {
         let verdict = verdict(policies, &members, question);
-        return vec![format!("{names}: {verdict}")];
+        return vec![explanation(None, &verdict)];
     }
     let verdicts: Vec<String> = members
         .iter()
@@ -85,15 +114,12 @@ fn of_members(
         .collect();
     match verdicts.split_first() {
         Some((first, others)) if others.iter().all(|other| other == first) => {
-            vec![format!("{names}: {first}")]
+            vec![explanation(None, first)]
         }
         _ => members
             .iter()
             .zip(&verdicts)
-            .map(|(member, verdict)| {
-                let member = member.metadata.name.as_deref().unwrap_or_default();
-                format!("{names}, sent by `{member}`: {verdict}")
-            })
+            .map(|(member, verdict)| explanation(member.metadata.name.clone(), verdict))
             .collect(),
     }
 }

@@ -1,6 +1,6 @@
 //! The `kubectl getvpn` plugin.
 
 fn main() -> std::process::ExitCode {
-    runtime::version::built_from(option_env!("GETVPN_COMMIT"));
+    runtime::set_version!();
     kubectl_getvpn::program::main()
 }

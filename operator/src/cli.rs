@@ -186,7 +186,7 @@ pub enum Restriction {
 
 /// The image that belongs to this version.
 fn default_image(name: &str) -> String {
-    format!("getvpn/{name}:{}", env!("CARGO_PKG_VERSION"))
+    format!("getvpn/{name}:{}", runtime::version::number())
 }
 
 #[cfg(test)]

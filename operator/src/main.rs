@@ -1,6 +1,6 @@
 //! The operator's program.
 
 fn main() -> std::process::ExitCode {
-    runtime::version::built_from(option_env!("GETVPN_COMMIT"));
+    runtime::set_version!();
     operator::program::main()
 }

@@ -57,7 +57,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     health.block("watches", "not everything was listed yet");
     let client = client(&arguments).await?;
     tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
+        version = runtime::version::number(),
         namespace = arguments.namespace,
         watches = ?arguments.watch_namespaces,
         "operator starts"
@@ -245,7 +245,8 @@ async fn client(arguments: &Arguments) -> anyhow::Result<Client> {
             .context("no cluster: give --kubeconfig FILE, set KUBECONFIG, or run in a pod")?,
     };
     // Also the field manager of what is not applied, such as finalizers.
-    let name = HeaderValue::from_static(concat!("getvpn-operator/", env!("CARGO_PKG_VERSION")));
+    let name = format!("getvpn-operator/{}", runtime::version::number());
+    let name = HeaderValue::try_from(name).unwrap_or(HeaderValue::from_static("getvpn-operator"));
     config.headers.push((USER_AGENT, name));
     patient(config, Patience::default()).context("cannot make a client for the API server")
 }

@@ -62,7 +62,7 @@ pub(crate) fn template(arguments: &Arguments, identity: OperatorIdentity) -> Tem
     Template {
         image: arguments.sidecar_image.clone(),
         image_pull_policy: arguments.image_pull_policy.clone(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: runtime::version::number().to_owned(),
         tun: arguments.tun_device.clone(),
         resources: resources(),
         traces: arguments.collector(),

@@ -1,35 +1,53 @@
-//! Which build of a program this is.
+//! The version and commit of this program.
 
 use std::sync::OnceLock;
 
+/// Version of a program that `cargo xtask` did not build. No release has it.
+const DEVELOPMENT: &str = concat!(env!("CARGO_PKG_VERSION"), "-dev");
+
+static VERSION: OnceLock<&'static str> = OnceLock::new();
 static COMMIT: OnceLock<&'static str> = OnceLock::new();
 
-/// Says from which commit this program was built: `option_env!("GETVPN_COMMIT")` of its `main`. Nothing but that file has to be
+/// Sets the version and commit that `cargo xtask` passed to the compiler. Call it first in `main`: then only that file is
 /// compiled again for another commit.
-pub fn built_from(commit: Option<&'static str>) {
-    if let Some(commit) = commit.filter(|commit| !commit.is_empty()) {
-        COMMIT.get_or_init(|| commit);
+#[macro_export]
+macro_rules! set_version {
+    () => {
+        $crate::version::set(option_env!("GETVPN_VERSION"), option_env!("GETVPN_COMMIT"))
+    };
+}
+
+/// Sets the version and the commit. Empty values are ignored.
+pub fn set(version: Option<&'static str>, commit: Option<&'static str>) {
+    for (cell, value) in [(&VERSION, version), (&COMMIT, commit)] {
+        if let Some(value) = value.filter(|value| !value.is_empty()) {
+            cell.get_or_init(|| value);
+        }
     }
 }
 
-/// The commit; empty when it is not known.
+/// Returns the version: `0.2.0` for a release, with a suffix for every other build.
+pub fn number() -> &'static str {
+    VERSION.get().copied().unwrap_or(DEVELOPMENT)
+}
+
+/// Returns the commit, or an empty string if it is unknown.
 pub fn commit() -> &'static str {
     COMMIT.get().copied().unwrap_or_default()
 }
 
-/// Version and commit for people, `0.1.0 (abcdef1)`; the version alone when the commit is not known.
+/// Returns the text of `--version`, such as `0.2.0 (abcdef1)`.
 pub fn text() -> &'static str {
     static TEXT: OnceLock<String> = OnceLock::new();
-    TEXT.get_or_init(|| described(commit()))
+    TEXT.get_or_init(|| format(number(), commit()))
 }
 
-/// Labels of the metric that says what runs.
+/// Returns the labels of the `build_info` metrics.
 pub fn labels() -> Vec<(&'static str, &'static str)> {
-    vec![("version", env!("CARGO_PKG_VERSION")), ("commit", commit())]
+    vec![("version", number()), ("commit", commit())]
 }
 
-fn described(commit: &str) -> String {
-    let version = env!("CARGO_PKG_VERSION");
+fn format(version: &str, commit: &str) -> String {
     match commit {
         "" => version.to_owned(),
         commit => format!("{version} ({commit})"),
@@ -42,8 +60,15 @@ mod tests {
 
     #[test]
     fn a_commit_is_named_behind_the_version_and_an_unknown_one_is_not() {
-        let version = env!("CARGO_PKG_VERSION");
-        assert_eq!(described("abcdef1"), format!("{version} (abcdef1)"));
-        assert_eq!(described(""), version);
+        assert_eq!(format("1.2.3", "abcdef1"), "1.2.3 (abcdef1)");
+        assert_eq!(format("1.2.3", ""), "1.2.3");
+    }
+
+    #[test]
+    fn a_plain_cargo_build_does_not_have_the_version_of_a_release() {
+        assert_eq!(
+            number().strip_suffix("-dev"),
+            Some(env!("CARGO_PKG_VERSION"))
+        );
     }
 }

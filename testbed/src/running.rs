@@ -23,4 +23,5 @@ mod site_network;
 mod socket_option;
 pub mod state;
 pub mod up;
+pub mod user_namespace;
 pub mod wait;

@@ -112,3 +112,40 @@ annotations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end }}
+
+{{/*
+Adds the defaults of values that earlier charts lack: `helm upgrade --reuse-values` replaces this chart's values.yaml with
+that of the installed chart. Every template that reads one of these values includes this first. Values of this chart are left
+alone, so that `null` still removes one.
+*/}}
+{{- define "getvpn.addDefaults" -}}
+{{- if not (and (hasKey .Values.rbac "restrictOperator") (hasKey .Values.injection "clientAuthorityConfigMap") (hasKey .Values.traces "authoritiesConfigMap")) }}
+{{- range $name, $defaults := include "getvpn.addedValues" . | fromYaml }}
+{{- $section := get $.Values $name | default dict }}
+{{- range $key, $value := $defaults }}
+{{- if not (hasKey $section $key) }}
+{{- $_ := set $section $key $value }}
+{{- end }}
+{{- end }}
+{{- $_ := set $.Values $name $section }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The values that the first release lacks, unless their default is empty. */}}
+{{- define "getvpn.addedValues" -}}
+rbac:
+  restrictOperator: true
+operator:
+  restrictGroups: auto
+nodeAgent:
+  enabled: false
+  networkConfigurations: /etc/cni/net.d
+  networkPlugins: /opt/cni/bin
+  resources:
+    requests:
+      cpu: 50m
+      memory: 64Mi
+  tolerations:
+    - operator: Exists
+{{- end }}

@@ -7,7 +7,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
   annotations:
@@ -229,7 +229,7 @@ spec:
                       type: string
                       x-kubernetes-validations:
                       - message: must be a CIDR without host bits, for example '10.0.0.0/8'
-                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                        rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
                     maxItems: 64
                     minItems: 1
                     type: array
@@ -1613,7 +1613,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
   annotations:
@@ -1730,7 +1730,7 @@ spec:
                       type: string
                       x-kubernetes-validations:
                       - message: must be a CIDR without host bits, for example '10.0.0.0/8'
-                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                        rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
                     destinationPorts:
                       description: Destination ports; any by default. Only for TCP and UDP.
                       items:
@@ -1787,7 +1787,7 @@ spec:
                       type: string
                       x-kubernetes-validations:
                       - message: must be a CIDR without host bits, for example '10.0.0.0/8'
-                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                        rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
                     sourcePorts:
                       description: Source ports; any by default. Only for TCP and UDP.
                       items:
@@ -2073,7 +2073,7 @@ spec:
                           type: string
                           x-kubernetes-validations:
                           - message: must be a CIDR without host bits, for example '10.0.0.0/8'
-                            rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                            rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
                         destinationPorts:
                           description: Destination ports; any by default. Only for TCP and UDP.
                           items:
@@ -2130,7 +2130,7 @@ spec:
                           type: string
                           x-kubernetes-validations:
                           - message: must be a CIDR without host bits, for example '10.0.0.0/8'
-                            rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                            rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
                         sourcePorts:
                           description: Source ports; any by default. Only for TCP and UDP.
                           items:
@@ -2549,7 +2549,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
   annotations:
@@ -2731,7 +2731,7 @@ spec:
                       type: string
                       x-kubernetes-validations:
                       - message: must be a CIDR without host bits, for example '10.0.0.0/8'
-                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                        rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
                     destinationPorts:
                       description: Destination ports; any by default. Only for TCP and UDP.
                       items:
@@ -2795,7 +2795,7 @@ spec:
                       type: string
                       x-kubernetes-validations:
                       - message: must be a CIDR without host bits, for example '10.0.0.0/8'
-                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                        rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
                     sourcePorts:
                       description: Source ports; any by default. Only for TCP and UDP.
                       items:

@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -28,7 +28,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 # Only the operator's pod spec asks for a token.
@@ -41,7 +41,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 rules:
@@ -249,7 +249,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
@@ -274,7 +274,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
     rbac.authorization.k8s.io/aggregate-to-admin: "true"
@@ -306,7 +306,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 rules:
@@ -325,7 +325,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 roleRef:
@@ -345,7 +345,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 rules:
@@ -393,7 +393,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 roleRef:
@@ -414,7 +414,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -438,7 +438,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -461,7 +461,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -484,7 +484,7 @@ spec:
         app.kubernetes.io/component: operator
         app.kubernetes.io/instance: getvpn
         app.kubernetes.io/part-of: getvpn
-        app.kubernetes.io/version: "0.1.0"
+        app.kubernetes.io/version: "0.2.0"
       annotations:
         kubectl.kubernetes.io/default-container: operator
     spec:
@@ -500,12 +500,12 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: operator
-          image: getvpn/operator:0.1.0
+          image: getvpn/operator:0.2.0
           imagePullPolicy: IfNotPresent
           args:
             # Kustomize overlays replace these two by their place.
-            - --key-server-image=getvpn/keyserver:0.1.0
-            - --sidecar-image=getvpn/gm-sidecar:0.1.0
+            - --key-server-image=getvpn/keyserver:0.2.0
+            - --sidecar-image=getvpn/gm-sidecar:0.2.0
             - --restrict-groups=auto
             - --tun-device=HostPath
             - --webhook=enabled
@@ -605,7 +605,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 webhooks:
@@ -670,7 +670,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -700,7 +700,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -774,7 +774,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -844,7 +844,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -887,7 +887,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -947,7 +947,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -987,7 +987,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1004,7 +1004,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1018,7 +1018,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1035,7 +1035,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1049,7 +1049,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:
@@ -1063,7 +1063,7 @@ metadata:
   labels:
     app.kubernetes.io/name: getvpn
     app.kubernetes.io/instance: getvpn
-    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/version: "0.2.0"
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 spec:

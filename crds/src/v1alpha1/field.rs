@@ -82,7 +82,8 @@ impl JsonSchema for Cidr {
             "minLength": 1,
             "maxLength": 43,
             "x-kubernetes-validations": [{
-                "rule": "isCIDR(self) && cidr(self) == cidr(self).masked()",
+                // Kubernetes 1.31 estimates an unlimited cost for `==` between two CIDRs.
+                "rule": "isCIDR(self) && cidr(self) in [cidr(self).masked()]",
                 "message": "must be a CIDR without host bits, for example '10.0.0.0/8'",
             }],
         })

@@ -9,6 +9,8 @@ use std::fs;
 use std::path::Path;
 
 fn main() -> anyhow::Result<()> {
+    // The pages describe the release.
+    runtime::version::set(Some(env!("CARGO_PKG_VERSION")), None);
     let reference = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference");
     fs::create_dir_all(&reference)?;
     fs::write(reference.join("metrics.md"), metrics::page()?)?;

@@ -9,16 +9,20 @@ use crds::admin::request::RekeyRequest;
 use e2e::rig::{Rig, example};
 use runtime::shutdown::Shutdown;
 use testbed::progress::Progress;
+use testbed::{preflight, user_namespace};
 
 /// Packets a second during the demo.
 const RATE: u32 = 5_000;
+/// The same with small socket buffers, which overflow when the machine is busy for a moment.
+const REDUCED_RATE: u32 = 500;
+/// Bytes of a socket buffer that [`RATE`] needs.
+const BUFFER: u64 = 4 << 20;
 /// Rekeys under traffic.
 const REKEYS: u32 = 3;
 /// How long a step may take.
 const LIMIT: Duration = Duration::from_secs(30);
 
-#[tokio::main(worker_threads = 1)]
-async fn main() -> ExitCode {
+fn main() -> ExitCode {
     let file = match std::env::args().skip(1).collect::<Vec<_>>().as_slice() {
         [] => example("quickstart.yaml"),
         [flag, file] if flag == "--file" => PathBuf::from(file),
@@ -27,24 +31,40 @@ async fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let outcome = async {
-        let (_trigger, shutdown) = Shutdown::on_signals()?;
-        let mut interrupted = shutdown.clone();
-        tokio::spawn(async move {
-            interrupted.wait().await;
-            eprintln!("\ninterrupted: the lab is taken down after this step");
-        });
-        // It looks between its steps for the end that the user wants, and takes down what it made.
-        tokio::task::spawn_blocking(move || run(&file, &shutdown)).await?
-    };
-    let outcome = outcome.await;
+    // Before there is a second thread.
+    let outcome = preflight::become_root()
+        .map_err(anyhow::Error::from)
+        .and_then(|()| run_until_interrupted(file));
+    user_namespace::release();
     if matches!(outcome, Ok(false)) {
         eprintln!("error: the demo lost packets or saw something unencrypted: see the table");
     }
     e2e::program::exit_code(outcome)
 }
 
+#[tokio::main(worker_threads = 1)]
+async fn run_until_interrupted(file: PathBuf) -> Result<bool> {
+    let (_trigger, shutdown) = Shutdown::on_signals()?;
+    let mut interrupted = shutdown.clone();
+    tokio::spawn(async move {
+        interrupted.wait().await;
+        eprintln!("\ninterrupted: the lab is taken down after this step");
+    });
+    tokio::task::spawn_blocking(move || run(&file, &shutdown)).await?
+}
+
+/// Returns the packets a second to send. In a user namespace, `net.core.rmem_max` limits the size of socket buffers.
+fn rate(limit: Option<u64>) -> u32 {
+    if user_namespace::is_entered() && limit.is_none_or(|limit| limit < BUFFER) {
+        REDUCED_RATE
+    } else {
+        RATE
+    }
+}
+
 fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
+    let limit = std::fs::read_to_string("/proc/sys/net/core/rmem_max").unwrap_or_default();
+    let rate = rate(limit.trim().parse().ok());
     let go_on = || -> Result<()> {
         ensure!(!shutdown.requested(), "interrupted");
         Ok(())
@@ -66,8 +86,8 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
 
     let registrations = rig.registrations()?;
 
-    progress.begin(&format!("{REKEYS} rekeys under {RATE} packets/s"));
-    let traffic = rig.traffic(&first, &second, RATE)?;
+    progress.begin(&format!("{REKEYS} rekeys under {rate} packets/s"));
+    let traffic = rig.traffic(&first, &second, rate)?;
     for _ in 0..REKEYS {
         rig.rekey_and_wait(&RekeyRequest::default())?;
         go_on()?;
@@ -77,9 +97,9 @@ fn run(file: &Path, shutdown: &Shutdown) -> Result<bool> {
 
     progress.begin("kill the primary under traffic");
     let (primary, _) = rig.primary()?;
-    let traffic = rig.traffic(&second, &first, RATE)?;
+    let traffic = rig.traffic(&second, &first, rate)?;
     Rig::wait_for("traffic", LIMIT, || {
-        Ok((traffic.received() > u64::from(RATE)).then_some(()))
+        Ok((traffic.received() > u64::from(rate)).then_some(()))
     })?;
     let killed = Instant::now();
     rig.kill(&primary)?;

@@ -269,6 +269,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn packets_of_a_known_flow_come_past_the_stack_and_every_packet_comes_once() {
         in_own_network(|| {
             ip("link add eth0 address 02:00:00:00:00:01 type veth peer name far");

@@ -22,13 +22,13 @@ use super::receiving::Receiver;
 use super::sending::Sender;
 use super::shared::{MulticastCopies, Shared};
 use super::sockets::Sockets;
-use super::{Config, StartError, link_local, sys};
+use super::{Config, StartError, link, sys};
 
 /// Replay windows kept at most, of [`gm_core::sad::ReplayTable::OCTETS`] each.
 const MOST_SENDERS: usize = 65_536;
 /// Packets that wait in the device. The kernel's own 500 are less than what arrives while the sending thread waits for
 /// its turn on a busy processor, a few milliseconds.
-const QUEUE: u16 = 4096;
+const QUEUE: u32 = 4096;
 /// IKE messages that wait for the owner.
 const IKE_QUEUE: usize = 256;
 /// Width of Sender-IDs until a group says another one.
@@ -211,8 +211,10 @@ impl Handle {
             source,
         };
         if let Some(socket) = self.any_socket() {
-            sys::set_queue_length(socket, &self.tun_name, QUEUE).map_err(tun_error)?;
-            if let Err(error) = link_local::prevent(self.tun_index) {
+            if let Err(error) = link::set_queue_length(self.tun_index, QUEUE) {
+                tracing::warn!(%error, "cannot lengthen the device's queue; bursts may lose packets");
+            }
+            if let Err(error) = link::disable_link_local(self.tun_index) {
                 tracing::debug!(%error, "the device keeps an IPv6 link-local address");
             }
             sys::bring_up(socket, &self.tun_name).map_err(tun_error)?;

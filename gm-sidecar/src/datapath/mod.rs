@@ -12,7 +12,7 @@ mod diversion;
 mod files;
 mod filter;
 mod handle;
-mod link_local;
+mod link;
 mod path_reports;
 mod receiving;
 mod sending;

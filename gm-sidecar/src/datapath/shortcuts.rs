@@ -277,6 +277,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn packets_follow_the_one_that_the_kernel_sent_until_something_changes() {
         in_own_network(|| {
             ip("link add eth0 type veth peer name far");

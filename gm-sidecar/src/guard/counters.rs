@@ -70,6 +70,7 @@ mod tests {
     use crate::own_network::{in_own_network, ip};
 
     #[test]
+    #[ignore = "needs root"]
     fn counters_are_those_that_nft_lists() {
         in_own_network(|| {
             ip("link set lo up");

@@ -151,6 +151,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn only_changes_of_our_own_rules_are_told() {
         in_own_network(|| {
             let runtime = crate::own_network::runtime();

@@ -69,6 +69,7 @@ mod tests {
     use crate::own_network::{in_own_network, ip};
 
     #[test]
+    #[ignore = "needs root"]
     fn the_mark_frees_only_what_a_member_sends_where_others_can_set_it() {
         in_own_network(|| {
             ip("link add eth0 type veth peer name far");

@@ -5,7 +5,7 @@ use gm_core::ip::Family;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
 use gm_core::spd::{AddressRange, Selector};
 
-use crate::own_network::{in_own_network, ip, is_root};
+use crate::own_network::{in_own_network, ip};
 
 pub(super) fn guard() -> Guard {
     Guard {
@@ -137,10 +137,8 @@ fn what_goes_in_clear_for_want_of_a_policy_is_counted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_kernel_accepts_both_rulesets() {
-    if !is_root() {
-        return;
-    }
     guard().check(&closed_plan()).expect("closed rules");
     guard().check(&open_plan()).expect("open rules");
     let exposed = TrafficPlan::before_registration(false, Vec::new());
@@ -148,6 +146,7 @@ fn the_kernel_accepts_both_rulesets() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_kernel_lists_every_verdict_and_an_emptied_table_shows_none() {
     in_own_network(|| {
         for (plan, host_translates) in [
@@ -170,6 +169,7 @@ fn the_kernel_lists_every_verdict_and_an_emptied_table_shows_none() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_error_that_quotes_what_came_encrypted_does_not_leave_in_clear() {
     in_own_network(|| {
         ip("link set lo up");
@@ -206,6 +206,7 @@ fn an_error_that_quotes_what_came_encrypted_does_not_leave_in_clear() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_kernel_names_who_sends_in_clear_what_a_group_protects() {
     in_own_network(|| {
         ip("link set lo up");

@@ -99,6 +99,7 @@ mod tests {
     use crate::own_network::in_own_network;
 
     #[test]
+    #[ignore = "needs root"]
     fn only_where_others_translate_what_leaves_is_there_an_exemption() {
         in_own_network(|| {
             let listed = || nft(&["list", "ruleset"], "").expect("nft").stdout;

@@ -90,6 +90,7 @@ mod tests {
     use crate::own_network::{in_own_network, ip};
 
     #[test]
+    #[ignore = "needs root"]
     fn every_change_that_matters_is_told_and_nothing_else() {
         in_own_network(|| {
             let runtime = crate::own_network::runtime();

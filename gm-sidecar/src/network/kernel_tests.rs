@@ -104,6 +104,7 @@ fn between(source: &str, destination: &str) -> PlanEntry {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_routers_beside_a_host_are_those_of_its_own_routes() {
     let work = async |network: Network, _| {
         ip("route add 10.8.0.0/16 nexthop via 10.1.1.9 nexthop via 10.1.1.8");
@@ -121,6 +122,7 @@ fn the_routers_beside_a_host_are_those_of_its_own_routes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_gateway_leads_into_the_device_what_a_rule_names_by_source_and_destination() {
     let work = async |mut network: Network, tun: u32| {
         let plan = TrafficPlan {
@@ -188,6 +190,7 @@ fn a_gateway_leads_into_the_device_what_a_rule_names_by_source_and_destination()
 }
 
 #[test]
+#[ignore = "needs root"]
 fn fragments_with_a_mark_enter_the_device_where_a_rule_names_ports() {
     let work = async |mut network: Network, tun: u32| {
         let mut entry = between("10.0.0.0/8", "10.0.0.0/8");
@@ -220,6 +223,7 @@ fn fragments_with_a_mark_enter_the_device_where_a_rule_names_ports() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn what_is_closed_enters_the_device_and_is_refused_without_it() {
     let work = async |mut network: Network, tun: u32| {
         let mut ssh = between("0.0.0.0/0", "0.0.0.0/0").selector;
@@ -265,6 +269,7 @@ fn enters(destination: &str) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_kernel_sends_each_packet_where_the_list_says_and_nothing_of_an_old_one_stays() {
     in_own_network(|| {
         ip("link add eth0 type veth peer name far");

@@ -106,7 +106,7 @@ impl Enrolment {
 
     async fn enrol(&mut self) -> Result<Update, Problem> {
         let request = EnrolRequest {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: runtime::version::number().to_owned(),
             certificate_request: self.request.clone(),
             group_ids: self.report().group_ids(),
         };
@@ -251,7 +251,7 @@ impl Enrolment {
             exposed: report.guard.exposed && group.key_server.is_none(),
         });
         MemberReport {
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: runtime::version::number().to_owned(),
             fail_closed_active: report.guard.closed,
             enforces_network_policies: true,
             without_multicast: report.without_multicast,

@@ -302,6 +302,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn the_operator_hears_of_the_routers_beside_the_pod() {
         in_own_network(|| {
             ip("link set lo up");

@@ -20,10 +20,9 @@ const ESP_PORT: u16 = 4500;
 /// State of a TCP socket that listens, in `/proc/net/tcp`.
 const LISTENS: &str = "0A";
 
-/// Looks for what keeps a member with this configuration from ever working: its files, its certificates, its interfaces. Gives
-/// what only may, one sentence each.
+/// Validates the keys and certificates. Returns warnings, one sentence each.
 /// Errors: The first fault, with its remedy.
-pub(super) async fn faults(config: &Config) -> Result<Vec<String>, String> {
+pub(super) fn credentials(config: &Config) -> Result<Vec<String>, String> {
     let groups = credentials::group_settings(config).map_err(|error| error.to_string())?;
     let mut doubts = Vec::new();
     for (group, error) in credentials::doubts(&groups, clock::since_epoch().as_secs()) {
@@ -42,14 +41,20 @@ pub(super) async fn faults(config: &Config) -> Result<Vec<String>, String> {
             "group {group}: key servers that trust only `trustFile` will refuse this member: {error}{hint}"
         ));
     }
-    // A kernel that tells nothing makes no configuration wrong.
+    Ok(doubts)
+}
+
+/// Validates that this host has the configured interfaces, and that a member can protect them.
+pub(super) async fn interfaces(config: &Config) -> Result<(), String> {
     match check_interfaces(&config.interfaces).await {
-        Err(
-            unfit @ (NetworkError::NoInterface(_)
-            | NetworkError::Stacked { .. }
-            | NetworkError::Encrypting { .. }),
-        ) => Err(unfit.to_string()),
-        Ok(()) | Err(_) => Ok(doubts),
+        Err(missing @ NetworkError::NoInterface(_)) => Err(format!(
+            "{missing}; `gm-sidecar check --files-only` checks a configuration for another host"
+        )),
+        Err(unfit @ (NetworkError::Stacked { .. } | NetworkError::Encrypting { .. })) => {
+            Err(unfit.to_string())
+        }
+        // A failed request to the kernel does not make the configuration wrong.
+        Ok(()) | Err(_) => Ok(()),
     }
 }
 

@@ -143,6 +143,7 @@ mod tests {
 
     /// In a network namespace of the thread's own, with both hosts on its loopback.
     #[test]
+    #[ignore = "needs root"]
     fn the_kernel_counts_what_goes_past_the_device_and_not_what_takes_it() {
         in_own_network(|| {
             ip("link set lo up");

@@ -22,7 +22,7 @@ impl Runner {
         }
         Report {
             name: self.config.name.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: runtime::version::number().to_owned(),
             uptime_seconds: now.saturating_duration_since(self.started).as_secs(),
             ready: ready.is_ok(),
             not_ready: ready.err(),

@@ -103,6 +103,7 @@ mod tests {
 
     /// In a network namespace of the thread's own, with everybody on its loopback.
     #[test]
+    #[ignore = "needs root"]
     fn udp_leaves_an_endpoint_that_is_gone_and_a_tcp_connection_to_it_goes_on() {
         in_own_network(|| {
             for words in [

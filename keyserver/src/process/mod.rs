@@ -105,7 +105,7 @@ pub async fn run(path: &Path) -> Result<Stop, ProcessError> {
     let environment = Environment::of_process();
     let watched = Watched::new(vec![path.to_owned()]);
     let config = Config::load(path, &environment)?;
-    tracing::info!(name = config.name, addresses = ?config.ike.addresses, version = env!("CARGO_PKG_VERSION"), "key server starts");
+    tracing::info!(name = config.name, addresses = ?config.ike.addresses, version = runtime::version::number(), "key server starts");
     let (trigger, shutdown) =
         Shutdown::on_signals().map_err(|error| ProcessError::Environment(error.to_string()))?;
     let health = Health::new();

@@ -113,7 +113,7 @@ impl Runner {
         ServerStatus {
             knows_readers: true,
             name: self.name.clone(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: runtime::version::number().to_owned(),
             formation: formation.map(|formation| formation.to_string()),
             role,
             primary_admin_address,

@@ -33,7 +33,13 @@ pub enum ClusterCommand {
         visible_alias = "group",
         after_help = "Examples:\n  kubectl getvpn groups -A --watch\n  kubectl getvpn groups -o yaml > groups.yaml      as `kubectl apply` takes it"
     )]
-    Groups(Listing),
+    Groups {
+        #[command(flatten)]
+        listing: Listing,
+        /// With `-o json` or `-o yaml`, print an array of groups with all fields, like the other lists
+        #[arg(long)]
+        array: bool,
+    },
     /// List key servers with their roles, as `show crypto gdoi ks coop` does
     #[command(visible_aliases = ["ks", "coop"], alias = "keyserver")]
     Keyservers(Listing),
@@ -164,7 +170,7 @@ impl ClusterCommand {
     pub const fn lists(&self) -> bool {
         matches!(
             self,
-            Self::Groups(_) | Self::Keyservers(_) | Self::Members { .. } | Self::Sa(_)
+            Self::Groups { .. } | Self::Keyservers(_) | Self::Members { .. } | Self::Sa(_)
         )
     }
 }

@@ -138,9 +138,8 @@ pub async fn group_rows(
         .collect())
 }
 
-/// Groups as `kubectl apply` takes them, in this cluster or another: without our own values, and without what the API server
-/// adds to their metadata. One that was named stands alone, several are the items of a List.
-pub fn manifests(rows: &[Value], named: bool) -> Value {
+/// Removes the fields that `kubectl apply` refuses: those that the plugin computes and those that the API server adds.
+pub fn strip_for_apply(group: &mut Value) {
     const OURS: [&str; 4] = [
         "ready",
         "senderIDsLeft",
@@ -155,18 +154,16 @@ pub fn manifests(rows: &[Value], named: bool) -> Value {
         "selfLink",
         "uid",
     ];
-    let mut manifests = rows.to_vec();
-    for manifest in &mut manifests {
-        remove(manifest, "", &OURS);
-        remove(manifest, "/metadata", &ADDED);
-        remove(manifest, "/metadata/annotations", &[LAST_APPLIED]);
-    }
-    match manifests.pop() {
-        Some(one) if named => one,
-        last => {
-            manifests.extend(last);
-            json!({"apiVersion": "v1", "kind": "List", "items": manifests})
-        }
+    remove(group, "", &OURS);
+    remove(group, "/metadata", &ADDED);
+    remove(group, "/metadata/annotations", &[LAST_APPLIED]);
+}
+
+/// Returns a group that was named as an object, and any other result as a List, as `kubectl get` does.
+pub fn object_or_list(rows: &[Value], named: bool) -> Value {
+    match rows {
+        [one] if named => one.clone(),
+        _ => json!({"apiVersion": "v1", "kind": "List", "items": rows}),
     }
 }
 

@@ -77,7 +77,9 @@ impl Session {
                 };
                 there.status(&group).await
             }
-            ClusterCommand::Groups(listing) => self.list(List::Groups, listing).await,
+            ClusterCommand::Groups { listing, array } => {
+                self.list(List::Groups { array }, listing).await
+            }
             ClusterCommand::Keyservers(listing) => self.list(List::KeyServers, listing).await,
             ClusterCommand::Members {
                 group,

@@ -25,9 +25,18 @@ use testbed::network::Cut;
 use testbed::progress::Progress;
 use testbed::state::{Lab, Node};
 use testbed::up::{UpOptions, up};
-use testbed::{down, interrupt, multicast_router, network, node_control, ping, preflight};
+use testbed::{
+    down, interrupt, multicast_router, namespace, network, node_control, ping, preflight,
+    user_namespace,
+};
 
 pub(super) fn run(command: LabCommand, output: Output) -> Result<ExitCode, LabError> {
+    let result = dispatch(command, output);
+    user_namespace::release();
+    result
+}
+
+fn dispatch(command: LabCommand, output: Output) -> Result<ExitCode, LabError> {
     match command {
         LabCommand::Up {
             file,
@@ -89,7 +98,7 @@ pub(super) fn run(command: LabCommand, output: Output) -> Result<ExitCode, LabEr
             count,
         } => {
             let limits = (Duration::from_secs(seconds), count.unwrap_or(u64::MAX));
-            capture(&open(&which)?, write.as_deref(), limits)
+            capture(&open(&which)?, write.as_deref(), limits, output)
         }
         LabCommand::Kill {
             which,
@@ -162,13 +171,24 @@ pub(super) fn run(command: LabCommand, output: Output) -> Result<ExitCode, LabEr
 
 /// The lab that is meant: the named one, or the only one.
 fn open(which: &Which) -> Result<Lab, LabError> {
-    preflight::check_root()?;
+    preflight::become_root()?;
     if let Some(name) = &which.name {
         return Lab::open(&name.parse()?);
     }
-    let none = "no lab is up: start one with `kubectl getvpn lab up -f FILE`";
+    let none = format!(
+        "{}: start one with `kubectl getvpn lab up -f FILE`",
+        no_lab()
+    );
     let name = only(Lab::names(), "--name")?;
-    Lab::open(&name.ok_or_else(|| LabError::Usage(none.to_owned()))?)
+    Lab::open(&name.ok_or_else(|| LabError::Usage(none))?)
+}
+
+fn no_lab() -> &'static str {
+    if user_namespace::is_entered() {
+        "no lab is up for this user (a lab that root started needs `sudo`)"
+    } else {
+        "no lab is up"
+    }
 }
 
 /// The one of these labs, if there is any; several are an error that names the `options` to choose by.
@@ -189,14 +209,14 @@ fn primary(lab: &Lab) -> Result<String, LabError> {
 }
 
 fn take_down(which: &Which, all: bool) -> Result<ExitCode, LabError> {
-    preflight::check_root()?;
+    preflight::become_root()?;
     let names = match (&which.name, all) {
         (Some(name), _) => vec![name.parse()?],
         (None, true) => down::remaining(),
         (None, false) => Vec::from_iter(only(down::remaining(), "--name, or --all")?),
     };
     if names.is_empty() && !all {
-        say!("no lab is up");
+        say!("{}", no_lab());
     }
     for name in names {
         let existed = down::down(&name)?;
@@ -230,9 +250,11 @@ fn exec(lab: &Lab, node: &str, program: &[String]) -> Result<ExitCode, LabError>
     } else {
         lab.place(node)?.namespace.clone()
     };
-    let status = Program::new("ip")
-        .args(["netns", "exec", &namespace])
-        .args(program)
+    let Some((name, arguments)) = program.split_first() else {
+        return Err(LabError::Usage("name a program to run".to_owned()));
+    };
+    let status = namespace::command(&namespace, name)
+        .args(arguments)
         .status()
         .map_err(LabError::file("run", Path::new("ip")))?;
     let code = status.code().and_then(|code| u8::try_from(code).ok());

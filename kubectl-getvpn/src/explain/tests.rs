@@ -32,9 +32,12 @@ fn said(text: &str, protocol_name: Option<&str>, ports: Option<(u16, u16)>) -> S
         protocol: protocol_name.map(|name| protocol(name).expect("a protocol")),
         ports,
     };
-    explain(&resources, &question)
-        .expect("an answer")
-        .join("\n")
+    lines(&resources, &question).join("\n")
+}
+
+fn lines(resources: &Resources, question: &Question) -> Vec<String> {
+    let explanations = explain(resources, question).expect("an answer");
+    explanations.iter().map(ToString::to_string).collect()
 }
 
 #[test]
@@ -112,7 +115,7 @@ fn a_member_of_two_groups_follows_the_first_rule_of_both() {
         ports: None,
     };
     assert_eq!(
-        explain(&resources, &question).expect("an answer"),
+        lines(&resources, &question),
         [
             "voice: no rule fits it, so it goes unencrypted",
             "data: rule `everything` of `data-everything` encrypts it",

@@ -179,7 +179,7 @@ impl Traces {
 fn resource(program: &'static str) -> Resource {
     let resource = Resource::builder_empty()
         .with_service_name(format!("getvpn-{program}"))
-        .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
+        .with_attribute(KeyValue::new("service.version", crate::version::number()))
         .with_detector(Box::new(EnvResourceDetector::new()));
     match std::env::var("OTEL_SERVICE_NAME") {
         Ok(name) if !name.is_empty() => resource.with_service_name(name),

@@ -19,6 +19,12 @@ const LINES: usize = 20;
 pub fn inside(namespace: &str, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", namespace]).arg(program);
+    // The PATH of users other than root lacks the directory of `nft`.
+    let mut path = std::env::var_os("PATH").unwrap_or_default();
+    if !std::env::split_paths(&path).any(|directory| directory == Path::new("/usr/sbin")) {
+        path.push(":/usr/sbin:/sbin");
+        command.env("PATH", path);
+    }
     command
 }
 

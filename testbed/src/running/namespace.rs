@@ -7,6 +7,8 @@ use std::process::Command;
 
 use nix::sched::{CloneFlags, setns};
 
+pub use processes::inside as command;
+
 use super::command::ip_batch;
 use super::error::LabError;
 use super::name::{LabName, NAMESPACE_ROOT};

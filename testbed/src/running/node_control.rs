@@ -56,7 +56,7 @@ pub fn heal(lab: &mut Lab, name: &str) -> Result<(), LabError> {
         start(node)?;
         lab.save()?;
     }
-    wait_serving(lab, name, READY_LIMIT)
+    wait_healed(lab, name)
 }
 
 /// Heals every node.
@@ -69,7 +69,26 @@ pub fn heal_all(lab: &mut Lab) -> Result<(), LabError> {
     }
     lab.save()?;
     let mut nodes = lab.nodes.iter();
-    nodes.try_for_each(|node| wait_serving(lab, &node.name, READY_LIMIT))
+    nodes.try_for_each(|node| wait_healed(lab, &node.name))
+}
+
+/// Waits until a node serves. An evicted member never will, so it is not waited for.
+fn wait_healed(lab: &Lab, name: &str) -> Result<(), LabError> {
+    let node = lab.node(name)?;
+    if node.role == NodeRole::Member && control::ready(node).is_err() && is_evicted(lab, node)? {
+        return Ok(());
+    }
+    wait_serving(lab, name, READY_LIMIT)
+}
+
+/// Returns whether a key server lists the member as evicted from one of its groups.
+fn is_evicted(lab: &Lab, member: &Node) -> Result<bool, LabError> {
+    let admin = Admin::new(lab.lab_name())?;
+    Ok(member.groups.iter().any(|group| {
+        admin
+            .group_call(lab, group, async |client| client.evicted(group).await)
+            .is_ok_and(|evicted| evicted.iter().any(|it| it.identity == member.identity))
+    }))
 }
 
 /// Waits until a node serves: a key server knows the primary, a member has keys.

@@ -21,7 +21,9 @@ pub(super) fn open(receive_buffer: i32) -> io::Result<Socket> {
     let protocol = Protocol::from(ALL_PROTOCOLS);
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol))?;
     let size = receive_buffer.to_ne_bytes();
-    socket_option::set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &size)?;
+    // In a user namespace, `net.core.rmem_max` limits the size.
+    socket_option::set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, &size)
+        .or_else(|_| socket_option::set(&socket, libc::SOL_SOCKET, libc::SO_RCVBUF, &size))?;
     let on = 1_i32.to_ne_bytes();
     socket_option::set(&socket, libc::SOL_PACKET, PACKET_VNET_HDR, &on)?;
     socket.set_nonblocking(true)?;

@@ -1,11 +1,13 @@
 //! Checks, before anything is made, that this machine can carry a lab.
 
 use std::fs::OpenOptions;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
 
 use super::error::LabError;
+use super::user_namespace;
 
 /// Device that makes TUN interfaces.
 const TUN_DEVICE: &str = "/dev/net/tun";
@@ -32,13 +34,21 @@ pub struct Programs {
     pub plugin: PathBuf,
 }
 
-/// Checks rights, device and programs.
+/// Becomes root, and checks the TUN device and the programs.
 /// Errors: [`LabError::Environment`] with one line that says what is missing.
 pub fn check() -> Result<Programs, LabError> {
-    check_root()?;
+    become_root()?;
     if let Err(error) = OpenOptions::new().read(true).write(true).open(TUN_DEVICE) {
+        let remedy = match error.kind() {
+            ErrorKind::PermissionDenied if user_namespace::is_entered() => {
+                "run `sudo chmod 666 /dev/net/tun`, which is the mode that udev gives it"
+            }
+            _ => {
+                "load the kernel module with `sudo modprobe tun`, or give the container the device"
+            }
+        };
         return Err(LabError::Environment(format!(
-            "the lab needs {TUN_DEVICE}, which cannot be opened ({error}): load the kernel module with `modprobe tun`, or give the container the device"
+            "the lab needs {TUN_DEVICE}, which cannot be opened ({error}): {remedy}"
         )));
     }
     for (program, package) in PROGRAMS {
@@ -55,16 +65,12 @@ pub fn check() -> Result<Programs, LabError> {
     })
 }
 
-/// Checks only that the caller may touch network namespaces.
-/// Errors: [`LabError::Environment`] when not root, or root without the rights of one.
-pub fn check_root() -> Result<(), LabError> {
+/// Makes sure that this process may manage network namespaces. Without root it enters a user namespace, for which it must
+/// have only one thread; see [`user_namespace::release`].
+/// Errors: [`LabError::Environment`] if user namespaces are disabled, or if root lacks a capability.
+pub fn become_root() -> Result<(), LabError> {
     if !geteuid().is_root() {
-        // `sudo` looks in the system's directories only.
-        let this = std::env::current_exe().unwrap_or_else(|_| "kubectl-getvpn".into());
-        return Err(LabError::Environment(format!(
-            "the lab needs root, because it makes network namespaces: run it with `sudo {} lab`",
-            this.display()
-        )));
+        user_namespace::enter()?;
     }
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));

@@ -221,7 +221,7 @@ spec:
                       type: string
                       x-kubernetes-validations:
                       - message: must be a CIDR without host bits, for example '10.0.0.0/8'
-                        rule: isCIDR(self) && cidr(self) == cidr(self).masked()
+                        rule: isCIDR(self) && cidr(self) in [cidr(self).masked()]
                     maxItems: 64
                     minItems: 1
                     type: array

@@ -1,3 +1,4 @@
+{{- include "getvpn.addDefaults" . -}}
 {{- with .Values.metrics.podMonitor }}
 {{- if .enabled }}
 {{- range $role := list "key-server" "member" }}

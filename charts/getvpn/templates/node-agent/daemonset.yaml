@@ -1,3 +1,4 @@
+{{- include "getvpn.addDefaults" . -}}
 {{- if .Values.nodeAgent.enabled }}
 {{- if .Values.watchNamespaces }}
 {{- fail "nodeAgent.enabled: agents serve the pods of all namespaces; leave watchNamespaces empty" }}

@@ -1,3 +1,4 @@
+{{- include "getvpn.addDefaults" . -}}
 {{- if .Values.nodeAgent.enabled }}
 {{- if .Values.rbac.create }}
 # The operator says by a label which nodes have an agent, and by labels and annotations which running pods are members. It sets

@@ -1,3 +1,4 @@
+{{- include "getvpn.addDefaults" . -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -1,3 +1,4 @@
+{{- include "getvpn.addDefaults" . -}}
 {{- if .Values.rbac.restrictOperator }}
 {{- $account := printf "system:serviceaccount:%s:%s" .Release.Namespace (include "getvpn.serviceAccountName" .) }}
 # Roles allow the operator to change objects of some kinds, whatever their names. This leaves it those that are getvpn's.

@@ -19,7 +19,7 @@ pub(super) use receive::{AT_ONCE, Received, receive, receive_ipv4_frames, receiv
 pub(crate) use send::send_ike;
 pub(super) use send::{Marks, send, send_each, send_frames};
 pub(crate) use source::join_source;
-pub(super) use tun::{bring_up, offload, open_tun, set_mtu, set_queue_length};
+pub(super) use tun::{bring_up, offload, open_tun, set_mtu};
 
 /// Octets of control data: two addresses' worth of packet information and three integers, with room to spare.
 const CONTROL: usize = 256;

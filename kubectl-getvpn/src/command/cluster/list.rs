@@ -9,7 +9,7 @@ use kube::api::{ListParams, WatchParams};
 use serde_json::Value;
 
 use super::Session;
-use crate::cli::Listing;
+use crate::cli::{Listing, Output};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::resources;
@@ -19,7 +19,10 @@ use crate::command::Failure;
 /// What can be listed.
 #[derive(Clone, Copy)]
 pub(super) enum List {
-    Groups,
+    /// With `array`, JSON and YAML are an array instead of a Kubernetes List.
+    Groups {
+        array: bool,
+    },
     KeyServers,
     Members,
     Evicted,
@@ -29,7 +32,7 @@ pub(super) enum List {
 impl List {
     const fn columns(self) -> &'static [Column] {
         match self {
-            Self::Groups => resources::GROUPS,
+            Self::Groups { .. } => resources::GROUPS,
             Self::KeyServers => resources::KEY_SERVERS,
             Self::Members => resources::MEMBERS,
             Self::Evicted => resources::EVICTED,
@@ -39,7 +42,7 @@ impl List {
 
     const fn noun(self) -> &'static str {
         match self {
-            Self::Groups => "groups",
+            Self::Groups { .. } => "groups",
             Self::KeyServers => "key servers",
             Self::Members => "registered members",
             Self::Evicted => "evicted members",
@@ -49,7 +52,7 @@ impl List {
 
     async fn rows(self, to: &Connection, group: Option<&str>) -> Result<Vec<Value>, ClusterError> {
         match self {
-            Self::Groups => resources::group_rows(to, group).await,
+            Self::Groups { .. } => resources::group_rows(to, group).await,
             Self::KeyServers => resources::key_server_rows(to, group).await,
             Self::Members => resources::member_rows(to, group).await,
             Self::Evicted => resources::evicted_rows(to, group).await,
@@ -65,10 +68,13 @@ impl Session {
         if listing.watch {
             return self.follow(list, group).await;
         }
-        let rows = list.rows(&self.connection, group).await?;
-        if matches!(list, List::Groups) && self.output.is_whole() {
-            let manifests = resources::manifests(&rows, group.is_some());
-            say_text!("{}", whole(self.output, &manifests));
+        let mut rows = list.rows(&self.connection, group).await?;
+        if matches!(list, List::Groups { array: false }) && self.output.is_whole() {
+            if self.output == Output::Yaml {
+                rows.iter_mut().for_each(resources::strip_for_apply);
+            }
+            let object = resources::object_or_list(&rows, group.is_some());
+            say_text!("{}", whole(self.output, &object));
         } else {
             say_text!("{}", self.table(list, &rows));
         }

@@ -8,6 +8,7 @@ use crds::admin::request::{
     SigningKeyExportRequest, SigningKeyImportRequest, SigningKeyRotationRequest,
 };
 use crds::admin::status::SigningKeyStatus;
+use serde_json::json;
 use zeroize::{Zeroize, Zeroizing};
 
 use super::Session;
@@ -15,7 +16,7 @@ use crate::cli::RsaCommand;
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::KeyServers;
 use crate::cluster::signing_key::{Held, results};
-use crate::cluster::table::page;
+use crate::cluster::table::{page, whole};
 use crate::command::Failure;
 
 /// Shortest passphrase that key servers take.
@@ -33,6 +34,14 @@ impl Session {
                 let status = servers
                     .ask(async |client| client.group(&group).await)
                     .await?;
+                if self.output.is_whole() {
+                    let keys = json!({
+                        "signingKey": status.signing_key,
+                        "nextSigningKey": status.next_signing_key,
+                    });
+                    say_text!("{}", whole(self.output, &keys));
+                    return Ok(ExitCode::SUCCESS);
+                }
                 let Some(key) = status.signing_key else {
                     say!("{group} has no signing key yet");
                     return Ok(ExitCode::SUCCESS);

@@ -9,6 +9,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use super::show;
+use crate::cli::Output;
+use crate::cluster::table::whole;
 use crate::command::verdict;
 use testbed::capture::{Audit, CaptureFile, Frame, LiveCapture};
 use testbed::error::LabError;
@@ -54,6 +56,7 @@ pub(super) fn capture(
     lab: &Lab,
     write: Option<&Path>,
     (length, count): (Duration, u64),
+    output: Output,
 ) -> Result<ExitCode, LabError> {
     let recording = write.map(|path| Recording::new(lab, path)).transpose()?;
     let (enough, ended) = mpsc::channel();
@@ -86,6 +89,10 @@ pub(super) fn capture(
             .map_err(LabError::file("write", &recording.path))?;
     }
     let report = audit.report(dropped);
-    show::capture(&report)?;
+    if output.is_whole() {
+        say_text!("{}", whole(output, &report));
+    } else {
+        show::capture(&report)?;
+    }
     Ok(verdict(report.is_clean()))
 }

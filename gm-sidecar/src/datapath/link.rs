@@ -1,4 +1,4 @@
-//! No IPv6 link-local address for our device.
+//! Settings of the TUN device that are changed by netlink.
 
 use std::io;
 
@@ -15,13 +15,21 @@ use crate::netlink;
 /// address it would send reports and solicitations that no rule is about. The routing socket takes what the file below
 /// `/proc/sys` takes, which pods cannot write.
 /// Errors: The kernel's answer; `EAFNOSUPPORT` without IPv6.
-pub(super) fn prevent(device: u32) -> io::Result<()> {
+pub(super) fn disable_link_local(device: u32) -> io::Result<()> {
     let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
-    let mut message = LinkUnspec::new_with_index(device).build();
     let settings = vec![AfSpecUnspec::Inet6(vec![mode])];
-    message
-        .attributes
-        .push(LinkAttribute::AfSpecUnspec(settings));
+    set(device, LinkAttribute::AfSpecUnspec(settings))
+}
+
+/// Sets how many packets the device queues before the kernel drops more. Unlike `SIOCSIFTXQLEN`, netlink allows this in a
+/// user namespace.
+pub(super) fn set_queue_length(device: u32, packets: u32) -> io::Result<()> {
+    set(device, LinkAttribute::TxQueueLen(packets))
+}
+
+fn set(device: u32, attribute: LinkAttribute) -> io::Result<()> {
+    let mut message = LinkUnspec::new_with_index(device).build();
+    message.attributes.push(attribute);
 
     let socket = Socket::new(NETLINK_ROUTE)?;
     socket.connect(&netlink_sys::SocketAddr::new(0, 0))?;

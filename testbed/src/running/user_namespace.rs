@@ -1,0 +1,166 @@
+//! Runs labs without root, in a user namespace.
+//!
+//! All labs of a user share one user, mount and network namespace with a private `/run`. A sleeping process keeps these
+//! namespaces alive between commands. Each command joins them, and the last one stops the process if no lab is left.
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use nix::sched::{CloneFlags, setns};
+use nix::sys::signal::Signal;
+use nix::unistd::{fchdir, geteuid};
+use processes::ProcessRecord;
+
+use super::down;
+use super::error::LabError;
+use super::wait::{self, Look};
+
+/// Timeout for the start and the exit of the process that holds the namespaces.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// File that the process creates once the namespaces are ready.
+const READY: &str = "/run/getvpn-lab.ready";
+
+static JOINED: OnceLock<Joined> = OnceLock::new();
+
+struct Joined {
+    directory: PathBuf,
+    /// The directory. Every running command holds a shared lock on it.
+    lock: File,
+    holder: ProcessRecord,
+}
+
+/// Moves this process into the user's namespaces, where it is root. The process must have only one thread.
+pub(super) fn enter() -> Result<(), LabError> {
+    let directory = std::env::temp_dir().join(format!("getvpn-lab-{}", geteuid()));
+    let lock = lock_directory(&directory).map_err(LabError::file("use", &directory))?;
+    let holder = match find_or_start_holder(&directory) {
+        Ok(holder) => holder,
+        Err(error) => {
+            if lock.try_lock().is_ok() {
+                let _ = fs::remove_dir_all(&directory);
+            }
+            return Err(error);
+        }
+    };
+    join(holder).map_err(|error| unavailable(&error.to_string()))?;
+    JOINED.get_or_init(|| Joined {
+        directory,
+        lock,
+        holder,
+    });
+    Ok(())
+}
+
+/// Returns whether this process has entered the user's namespaces.
+pub fn is_entered() -> bool {
+    JOINED.get().is_some()
+}
+
+/// Removes the user's namespaces, unless a lab or another command still uses them. Call it before the process exits.
+pub fn release() {
+    let Some(joined) = JOINED.get() else { return };
+    if joined.lock.try_lock().is_ok() && down::remaining().is_empty() {
+        // The next command reuses whatever is left.
+        let _ = joined.holder.signal(Signal::SIGKILL);
+        let _ = joined.holder.wait_gone(TIMEOUT);
+        let _ = fs::remove_dir_all(&joined.directory);
+    }
+}
+
+/// Creates the directory if necessary, and takes a shared lock on it.
+fn lock_directory(directory: &Path) -> io::Result<File> {
+    loop {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(directory)?;
+        let file = File::open(directory)?;
+        file.lock_shared()?;
+        let found = match fs::symlink_metadata(directory) {
+            // Another command removed it in the meantime.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            found => found?,
+        };
+        if !found.is_dir() || found.uid() != geteuid().as_raw() || found.mode() & 0o077 != 0 {
+            return Err(io::Error::other(
+                "it is not a private directory of this user; remove it, or set TMPDIR",
+            ));
+        }
+        if found.ino() == file.metadata()?.ino() {
+            return Ok(file);
+        }
+    }
+}
+
+fn find_or_start_holder(directory: &Path) -> Result<ProcessRecord, LabError> {
+    let path = directory.join("holder.json");
+    let file = OpenOptions::new().create(true).append(true).open(&path);
+    // The lock lets only one command start the process.
+    let _lock = file
+        .and_then(|file| file.lock().map(|()| file))
+        .map_err(LabError::file("lock", &path))?;
+    let text = fs::read(&path).map_err(LabError::file("read", &path))?;
+    let recorded = serde_json::from_slice::<ProcessRecord>(&text).ok();
+    if let Some(holder) = recorded.filter(ProcessRecord::is_alive) {
+        return Ok(holder);
+    }
+
+    let log = directory.join("holder.log");
+    let mut command = Command::new("unshare");
+    command.args(["--user", "--map-root-user", "--mount", "--net", "sh", "-c"]);
+    command.arg(format!(
+        "mount -t tmpfs -o mode=755 lab /run && : >{READY} && exec sleep infinity"
+    ));
+    let holder = ProcessRecord::start(&command, &log)?;
+    let record = serde_json::to_vec(&holder).map_err(io::Error::from);
+    record
+        .and_then(|record| fs::write(&path, record))
+        .map_err(LabError::file("write", &path))?;
+    wait::until("the user namespace", TIMEOUT, || {
+        if Path::new(&format!("/proc/{}/root{READY}", holder.pid)).exists() {
+            Ok(Look::Done(holder))
+        } else if holder.is_alive() {
+            Ok(Look::NotYet("`unshare` is starting".to_owned()))
+        } else {
+            Err(unavailable(processes::tail_of(&log, 1).trim()))
+        }
+    })
+}
+
+fn join(holder: ProcessRecord) -> io::Result<()> {
+    // Joining a mount namespace changes the working directory.
+    let working_directory = std::env::current_dir().ok();
+    let open = |name| File::open(format!("/proc/{}/ns/{name}", holder.pid));
+    let namespaces = [
+        (open("user")?, CloneFlags::CLONE_NEWUSER),
+        (open("net")?, CloneFlags::CLONE_NEWNET),
+        (open("mnt")?, CloneFlags::CLONE_NEWNS),
+    ];
+    let outside = File::open(".");
+    for (namespace, kind) in namespaces {
+        setns(namespace, kind)?;
+    }
+    // A directory below `/run`, or one that was mounted later, has no path here.
+    if working_directory.is_none_or(|path| std::env::set_current_dir(path).is_err())
+        && let Ok(outside) = outside
+    {
+        fchdir(outside)?;
+    }
+    Ok(())
+}
+
+fn unavailable(cause: &str) -> LabError {
+    // `sudo` searches only the system's directories.
+    let this = std::env::current_exe().unwrap_or_else(|_| "kubectl-getvpn".into());
+    LabError::Environment(format!(
+        "the lab needs root or a user namespace, and this user cannot create one ({cause}): run `sudo {}` with the same \
+         arguments, or allow user namespaces with the sysctls user.max_user_namespaces=1000 and, where they exist, \
+         kernel.unprivileged_userns_clone=1 and kernel.apparmor_restrict_unprivileged_userns=0",
+        this.display()
+    ))
+}
