@@ -5,6 +5,8 @@
 
 pub mod bench;
 pub mod cluster;
+pub mod compatibility;
+pub mod gdoi_peer;
 pub mod load;
 pub mod program;
 pub mod rig;

@@ -47,22 +47,6 @@ impl Watch {
     }
 }
 
-/// Whether a test of namespaces can run here; in continuous integration it must.
-///
-/// # Panics
-/// In continuous integration without root.
-pub fn root() -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    assert!(
-        root || std::env::var_os("CI").is_none(),
-        "continuous integration must run the lab tests as root"
-    );
-    if !root {
-        eprintln!("skipped: needs root");
-    }
-    root
-}
-
 /// The file of an example.
 pub fn example(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))

@@ -155,7 +155,7 @@ impl Crates {
                 "type": "application",
                 "bom-ref": "getvpn",
                 "name": "getvpn",
-                "version": env!("CARGO_PKG_VERSION"),
+                "version": crate::revision::version(),
                 "licenses": [{ "expression": env!("CARGO_PKG_LICENSE") }],
             }},
             "components": components,

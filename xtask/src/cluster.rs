@@ -10,9 +10,14 @@ use e2e_cluster::like::Like;
 use e2e_cluster::machine::Machine;
 use e2e_cluster::network::PodNetwork;
 use e2e_cluster::place::Place;
+use e2e_cluster::programs::Versions;
 use e2e_cluster::record::Records;
 use e2e_cluster::up::UpOptions;
 use e2e_cluster::{down, forward, host, kubectl, load, status, up, volumes};
+
+use crate::nextest::Stage;
+use crate::stage::Run;
+pub(crate) use install::install_chart;
 
 /// How many nodes a cluster has unless asked for another number.
 const NODES: u8 = 2;
@@ -22,51 +27,45 @@ pub(crate) fn check() -> Result<()> {
     host::check(&Place::from_environment()?)
 }
 
-/// A cluster of its own directory, for whoever wants one beside that of the user.
-pub(crate) struct Own {
-    place: Place,
-    kubectl: PathBuf,
-    helm: PathBuf,
-}
+/// A cluster for tests, beside one that the user may have running.
+pub(crate) struct Own(Place);
 
 impl Own {
-    /// One whose state is in `directory`; nothing is started.
-    pub(crate) fn new(directory: PathBuf) -> Result<Self> {
-        let place = Place {
-            state: directory,
+    /// Describes a cluster whose state is in `target/NAME`. Nothing is started.
+    pub(crate) fn new(name: &str) -> Result<Self> {
+        Ok(Self(Place {
+            state: std::path::absolute(crate::target_directory().join(name))?,
             ..Place::from_environment()?
-        };
-        Ok(Self {
-            kubectl: kubectl::program(&place)?,
-            helm: kubectl::helm(&place)?,
-            place,
-        })
+        }))
     }
 
-    /// Ends it and removes everything of it.
-    pub(crate) fn down(&self) -> Result<()> {
-        down::down(&self.place)
+    pub(crate) fn place(&self) -> &Place {
+        &self.0
     }
 
-    /// `cargo xtask cluster` with these arguments, on this cluster.
+    /// Calls `work`, and then removes the cluster, also after an error or Ctrl-C.
+    pub(crate) fn remove_after(&self, run: &Run, work: impl FnOnce() -> Result<()>) -> Result<()> {
+        let result = work();
+        run.call(&format!("remove {}", self.0.name()), || down::down(&self.0));
+        result
+    }
+
+    /// Returns `cargo xtask cluster` with these arguments, for this cluster.
     pub(crate) fn xtask(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO"));
+        let mut command = crate::workspace::xtask();
         command
-            .current_dir(crate::root())
-            .args(["run", "--quiet", "--locked", "--package", "xtask", "--"])
             .arg("cluster")
-            .args(arguments);
-        self.environment(&mut command);
+            .args(arguments)
+            .env("GETVPN_CLUSTER_DIR", &self.0.state);
         command
     }
 
-    /// Lets a program use this cluster.
-    pub(crate) fn environment<'a>(&self, command: &'a mut Command) -> &'a mut Command {
-        command
-            .env("GETVPN_CLUSTER_DIR", &self.place.state)
-            .env("GETVPN_KUBECTL", &self.kubectl)
-            .env("GETVPN_HELM", &self.helm)
-            .env("KUBECONFIG", self.place.kubeconfig())
+    /// Lets the tests of a stage use this cluster, which must be running.
+    pub(crate) fn connect(&self, stage: Stage) -> Result<Stage> {
+        Ok(stage
+            .env("GETVPN_CLUSTER_DIR", &self.0.state)
+            .env("GETVPN_KUBECTL", kubectl::program(&self.0)?)
+            .env("KUBECONFIG", self.0.kubeconfig()))
     }
 }
 
@@ -84,6 +83,9 @@ pub(crate) struct Kind {
     /// with Cilium; without it nodes differ
     #[arg(long, requires = "pod_network", value_parser = clap::value_parser!(u8).range(1..=254))]
     pod_gateway: Option<u8>,
+    /// Run the oldest supported versions of Kubernetes and Helm; needs micromamba
+    #[arg(long)]
+    oldest: bool,
 }
 
 impl Kind {
@@ -99,7 +101,7 @@ impl Kind {
 /// What to do with the cluster.
 #[derive(clap::Subcommand)]
 pub(crate) enum Action {
-    /// Bring the cluster up: builds Kubernetes once, then takes about 40 seconds; repeated, it starts
+    /// Bring the cluster up: downloads or builds Kubernetes once, then takes about 15 seconds; repeated, it starts
     /// what is missing
     Up {
         /// How many nodes
@@ -112,18 +114,21 @@ pub(crate) enum Action {
     Down,
     /// Show programs, nodes and pods
     Status,
-    /// Build the programs of the cluster, and helm, without starting anything
+    /// Download or build the programs of the cluster, and Helm, without starting anything
     Build,
     /// Build our images, load them into the nodes and install the chart, or upgrade to them
     Install {
         /// Build profile of our programs
-        #[arg(long, default_value = "release")]
+        #[arg(long, default_value = "dev")]
         profile: String,
+        /// Load the images that were packed last, and build nothing
+        #[arg(long, hide = true)]
+        packed: bool,
     },
     /// All in one: bring the cluster up, install, apply the quickstart, show that its traffic is encrypted
     Quickstart {
         /// Build profile of our programs
-        #[arg(long, default_value = "release")]
+        #[arg(long, default_value = "dev")]
         profile: String,
         #[command(flatten)]
         kind: Kind,
@@ -165,11 +170,21 @@ pub(crate) fn run(action: &Action) -> Result<()> {
             Ok(())
         }
         Action::Status => show(&place),
-        Action::Build => up::build(&place),
-        Action::Install { profile } => install::install(&place, profile),
+        Action::Build => up::build(&place, Versions::Current),
+        Action::Install { profile, packed } => {
+            if status::status(&place)?.is_none() {
+                bail!("no cluster runs: `cargo xtask cluster up`");
+            }
+            if !packed {
+                crate::images::pack_all(profile)?;
+            }
+            install::install(&place)
+        }
         Action::Quickstart { profile, kind } => {
+            check()?;
+            crate::images::pack_all(profile)?;
             bring_up(&place, NODES, kind)?;
-            install::install(&place, profile)?;
+            install::install(&place)?;
             install::quickstart(profile)
         }
         Action::Load { archives } => load_all(&place, archives),
@@ -181,11 +196,18 @@ pub(crate) fn run(action: &Action) -> Result<()> {
 }
 
 fn bring_up(place: &Place, nodes: u8, kind: &Kind) -> Result<()> {
-    let this = std::env::current_exe().context("this program has no file")?;
+    // A build may have replaced the file of the running program.
+    let this = std::env::current_exe().ok().filter(|file| file.is_file());
+    let this = this.unwrap_or_else(|| crate::workspace::xtask().get_program().into());
     let options = UpOptions {
         nodes,
         pods: kind.network(),
         like: kind.like,
+        versions: if kind.oldest {
+            Versions::Oldest
+        } else {
+            Versions::Current
+        },
         helper: vec![this, "cluster".into()],
     };
     up::up(place, &options)?;
@@ -228,6 +250,10 @@ fn exec(place: &Place, machine: &str, command: &[String]) -> Result<()> {
 
 fn print_environment(place: &Place) -> Result<()> {
     let plugin = std::path::absolute(crate::workspace::program_directory().join("kubectl-getvpn"))?;
+    let development =
+        std::path::absolute(crate::workspace::development_directory().join("kubectl-getvpn"))?;
+    let built = |file: &PathBuf| std::fs::metadata(file).and_then(|it| it.modified()).ok();
+    let plugin = std::cmp::max_by_key(plugin, development, built);
     // Helm is beside kubectl.
     let programs = [kubectl::program(place)?, plugin];
     let directories: Vec<String> = programs

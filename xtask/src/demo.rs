@@ -3,7 +3,7 @@
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 
 use crate::{programs, root, workspace};
 
@@ -13,22 +13,24 @@ pub(crate) struct Arguments {
     /// The resources to run
     #[arg(long, default_value = "examples/quickstart.yaml")]
     file: String,
-    /// Use the programs built already in this directory instead of building them
+    /// Run the key server, member and plugin in this directory, such as those of a release
     #[arg(long)]
     programs: Option<std::path::PathBuf>,
 }
 
 /// Builds what the demo runs and becomes `getvpn-demo`, so that Ctrl-C reaches it alone and it can clean up.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    if !programs::is_root() {
-        bail!("the demo makes network namespaces: run it as root");
-    }
     programs::require(&["ip", "nft", "ping"], "xtask/setup")?;
     let directory = match &arguments.programs {
-        Some(directory) => directory.clone(),
-        None => workspace::build_for_demo()?,
+        Some(directory) => std::path::absolute(directory)?,
+        None => workspace::development_directory(),
     };
-    let error = Command::new(directory.join("getvpn-demo"))
+    // A release does not contain the program that runs the steps.
+    let mut demo = directory.join("getvpn-demo");
+    if arguments.programs.is_none() || !demo.is_file() {
+        demo = workspace::build_for_demo()?.join("getvpn-demo");
+    }
+    let error = Command::new(demo)
         .arg("--file")
         .arg(root().join(&arguments.file))
         .env("GETVPN_BIN_DIR", &directory)

@@ -15,12 +15,13 @@ use std::process::Command;
 use anyhow::{Result, bail};
 use e2e_cluster::files;
 use e2e_cluster::image::write_all;
+use e2e_cluster::load::load;
 use e2e_cluster::place::Place;
 
 use crate::architecture::Architecture;
 use crate::bill::Crates;
 use crate::debian::{Package, System};
-use crate::{target_directory, workspace};
+use crate::{programs, revision, target_directory, workspace};
 pub(crate) use recipe::Build;
 use recipe::{RECIPES, Recipe};
 
@@ -36,7 +37,7 @@ pub(crate) struct Arguments {
     /// Folder with programs of another version, to pack those instead of building any
     #[arg(long, value_name = "FOLDER", conflicts_with = "profile")]
     programs: Option<PathBuf>,
-    /// Tag of the images; the version of the workspace without it
+    /// Tag of the images; by default the version of the sources, which names the commit unless it has a release tag
     #[arg(long)]
     tag: Option<String>,
     /// Load the images into the running cluster too
@@ -44,29 +45,31 @@ pub(crate) struct Arguments {
     load: bool,
 }
 
-impl Arguments {
-    /// All images with programs of a profile, those for tests too, loaded into the running cluster.
-    pub(crate) fn all(profile: &str) -> Self {
-        Self {
-            only: RECIPES.map(|recipe| recipe.name.to_owned()).into(),
-            profile: profile.to_owned(),
-            programs: None,
-            tag: None,
-            load: true,
-        }
-    }
+/// Tag of the images for test clusters, which install the chart in the repository as it is.
+const TEST_TAG: &str = env!("CARGO_PKG_VERSION");
+
+/// Builds and packs all images for a test cluster.
+pub(crate) fn pack_all(profile: &str) -> Result<()> {
+    let recipes = Vec::from_iter(&RECIPES);
+    pack(&recipes, &build(&recipes, profile)?, TEST_TAG)
 }
 
-/// Packs the product's programs that are in `folder`. The archives.
-pub(crate) fn of_version(folder: &Path, tag: &str) -> Result<Vec<PathBuf>> {
-    run(&Arguments {
-        only: Vec::new(),
-        profile: "release".to_owned(),
-        programs: Some(folder.to_owned()),
-        tag: Some(tag.to_owned()),
-        load: false,
-    })?;
-    Ok(chosen(&[]).iter().map(|it| archive(it.name)).collect())
+/// Builds and packs the images that only tests use.
+pub(crate) fn pack_tools() -> Result<()> {
+    let recipes = Vec::from_iter(RECIPES.iter().filter(|recipe| !recipe.is_of_the_product()));
+    pack(&recipes, &build(&recipes, "dev")?, TEST_TAG)
+}
+
+/// Packs the images of the product with the programs in `directory`.
+pub(crate) fn pack_programs(directory: &Path, tag: &str) -> Result<()> {
+    pack(&chosen(&[]), directory, tag)
+}
+
+/// Loads the images that were packed last into the nodes of a cluster.
+pub(crate) fn load_all(place: &Place) -> Result<()> {
+    RECIPES
+        .iter()
+        .try_for_each(|recipe| load(place, &archive(recipe.name)))
 }
 
 fn names() -> clap::builder::PossibleValuesParser {
@@ -88,25 +91,42 @@ fn chosen(only: &[String]) -> Vec<&'static Recipe> {
 /// Builds the programs and packs the images.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     let wanted = chosen(&arguments.only);
-    let programs: Vec<&str> = wanted.iter().map(|recipe| recipe.program).collect();
     let directory = match &arguments.programs {
         Some(folder) => folder.clone(),
-        None if arguments.profile == "dev" => development_programs(&programs)?,
-        None => static_programs(&programs, &arguments.profile)?,
+        None => build(&wanted, &arguments.profile)?,
     };
+    pack(
+        &wanted,
+        &directory,
+        arguments.tag.as_deref().unwrap_or(revision::version()),
+    )?;
+    for recipe in wanted.iter().filter(|_| arguments.load) {
+        load(&Place::from_environment()?, &archive(recipe.name))?;
+    }
+    Ok(())
+}
+
+/// Builds the programs of these images, and returns their directory.
+fn build(recipes: &[&Recipe], profile: &str) -> Result<PathBuf> {
+    let programs: Vec<&str> = recipes.iter().map(|recipe| recipe.program).collect();
+    if profile == "dev" {
+        development_programs(&programs, &mut workspace::builder())
+    } else {
+        static_programs(&programs, profile)
+    }
+}
+
+fn pack(recipes: &[&Recipe], directory: &Path, tag: &str) -> Result<()> {
     let architecture = Architecture::own()?;
     let build = Build {
-        programs: &directory,
+        programs: directory,
         system: &System::of(architecture)?,
         notices: &Crates::of_programs(&[architecture])?.notices()?,
-        tag: arguments
-            .tag
-            .as_deref()
-            .unwrap_or(env!("CARGO_PKG_VERSION")),
+        tag,
         source: None,
         is_compressed: false,
     };
-    for recipe in wanted {
+    for recipe in recipes {
         let (image, _) = recipe.image(&build)?;
         let file = archive(recipe.name);
         let digest = image.write(&file)?;
@@ -116,9 +136,6 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
             image.reference,
             file.display()
         );
-        if arguments.load {
-            e2e_cluster::load::load(&Place::from_environment()?, &file)?;
-        }
     }
     Ok(())
 }
@@ -164,22 +181,26 @@ pub(crate) fn must_be_static(directory: &Path, names: &[&str], system: &System) 
     Ok(())
 }
 
-/// The programs as tests build them, without their line tables, which would make them several times as large; answers
-/// their directory.
-pub(crate) fn development_programs(programs: &[&str]) -> Result<PathBuf> {
-    workspace::build()?;
-    let built = workspace::development_directory();
+/// Runs a development build, and returns a directory with stripped copies of these programs.
+pub(crate) fn development_programs(names: &[&str], build: &mut Command) -> Result<PathBuf> {
+    programs::run_shown(build, "the workspace does not build")?;
     let stripped = target_directory().join("images").join("programs");
-    files::make_directory(&stripped)?;
-    for program in programs {
+    strip(names, &workspace::development_directory(), &stripped)?;
+    Ok(stripped)
+}
+
+/// Copies programs without their symbols, which would make them several times as large.
+pub(crate) fn strip(names: &[&str], from: &Path, to: &Path) -> Result<()> {
+    files::make_directory(to)?;
+    for name in names {
         processes::run(
             Command::new("strip")
                 .arg("-o")
-                .arg(stripped.join(program))
-                .arg(built.join(program)),
+                .arg(to.join(name))
+                .arg(from.join(name)),
         )?;
     }
-    Ok(stripped)
+    Ok(())
 }
 
 #[cfg(test)]
@@ -194,7 +215,6 @@ mod self_tests {
         };
         assert_eq!(names(&[]), ["keyserver", "operator", "gm-sidecar"]);
         assert_eq!(names(&["e2e-tools".to_owned()]), ["e2e-tools"]);
-        assert_eq!(names(&Arguments::all("dev").only).len(), RECIPES.len());
     }
 
     #[test]

@@ -3,7 +3,6 @@
 //! `cargo xtask help` lists the commands. Each one names what it is about to do, does it, and can
 //! be repeated.
 
-mod ahead;
 mod architecture;
 mod bench;
 mod bill;
@@ -17,13 +16,14 @@ mod instructions;
 mod interrupt;
 mod layers;
 mod licences;
+mod nextest;
 mod programs;
 mod release;
-mod released;
 mod revision;
 mod stage;
 mod tests;
-mod time_limit;
+mod tools;
+mod upgrade;
 mod windows;
 mod workspace;
 
@@ -45,7 +45,8 @@ const EXAMPLES: &str = "Examples:
   cargo xtask build             programs to use here or to copy to a gateway
   cargo xtask release           everything that is published of a version
   cargo xtask test              everything CI checks
-  cargo xtask test --only lab   only the tests that need root and network namespaces
+  cargo xtask test --only lab   only the tests on real processes in network namespaces
+  cargo xtask test-upgrade      upgrades from every release, as the manual describes them
   cargo xtask cluster up        a real Kubernetes with two nodes, in namespaces of this machine
   cargo xtask cluster quickstart  the same, and getvpn on it: from nothing to an encrypted group
   cargo xtask layers            do the crates depend on each other only as the architecture allows?
@@ -63,6 +64,10 @@ enum Command {
     Build(Build),
     /// Format, lints, layers, documentation, unit, property, lab and interoperability tests
     Test(tests::Arguments),
+    /// Build the earlier releases from their commits, and upgrade each on a cluster, under traffic
+    TestUpgrade(upgrade::Arguments),
+    /// Download the RustSec database and fail if a dependency has an advisory
+    Advisories,
     /// A real Kubernetes on this machine: bring it up, look at it, take it down
     #[command(subcommand)]
     Cluster(cluster::Action),
@@ -96,6 +101,8 @@ fn main() -> ExitCode {
             .map(|programs| println!("the programs are in {}", programs.display())),
         Command::Demo(arguments) => demo::run(&arguments),
         Command::Test(arguments) => tests::run(&arguments),
+        Command::TestUpgrade(arguments) => upgrade::run(&arguments),
+        Command::Advisories => licences::advisories(),
         Command::Cluster(action) => cluster::run(&action),
         Command::Images(arguments) => images::run(&arguments),
         Command::Release(arguments) => release::run(&arguments),

@@ -17,11 +17,9 @@ use crate::architecture::Architecture;
 use crate::bill::{Crates, PROGRAMS};
 use crate::debian::{self, Package};
 use crate::images;
+use crate::revision::version;
 use crate::windows::{self, PLUGIN};
 use crate::{root, target_directory, workspace};
-
-/// Version of everything that is published.
-const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Options of `cargo xtask release`.
 #[derive(clap::Args)]
@@ -41,7 +39,7 @@ pub(crate) struct Arguments {
 }
 
 /// Where the files are put.
-fn directory() -> PathBuf {
+pub(crate) fn directory() -> PathBuf {
     target_directory().join("release-artefacts")
 }
 
@@ -75,7 +73,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
             programs: &programs,
             system: &system,
             notices: &notices,
-            tag: VERSION,
+            tag: version(),
             source: arguments.source.as_deref(),
             is_compressed: true,
         };
@@ -94,7 +92,10 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     }
     manifests::write(&helm, &directory)?;
     let bill = serde_json::to_vec_pretty(&crates.bill(&packages)?)?;
-    files::write(&directory.join(format!("getvpn-{VERSION}.cdx.json")), bill)?;
+    files::write(
+        &directory.join(format!("getvpn-{}.cdx.json", version())),
+        bill,
+    )?;
     let plugin = krew::manifest(&systems, &directory, arguments.published_at.as_deref())?;
     files::write(&directory.join("getvpn.yaml"), plugin)?;
     finish(&directory)?;
@@ -145,7 +146,10 @@ fn is_possible(what: &str, missing: &[String], must_be: bool) -> Result<bool> {
 fn build(profile: &str, system: &debian::System) -> Result<PathBuf> {
     // What tests use already is there.
     if profile == "dev" && system.architecture == Architecture::own()? {
-        return images::development_programs(&PROGRAMS);
+        return images::development_programs(
+            &PROGRAMS,
+            workspace::builder().envs(workspace::version_variables()),
+        );
     }
     let programs = workspace::build_for(profile, &PROGRAMS, system)?;
     images::must_be_static(&programs, &PROGRAMS, system)?;
@@ -163,7 +167,7 @@ fn pack_for(build: &images::Build<'_>, directory: &Path) -> Result<BTreeSet<Pack
     for recipe in &package::PACKAGES {
         recipe.write(build, directory)?;
     }
-    let images = directory.join(format!("getvpn-images-{VERSION}-{architecture}.tar"));
+    let images = directory.join(format!("getvpn-images-{}-{architecture}.tar", version()));
     images::pack_product(build, &images)
 }
 
@@ -171,7 +175,7 @@ fn pack_for(build: &images::Build<'_>, directory: &Path) -> Result<BTreeSet<Pack
 type System<'a> = (&'a str, &'a str);
 
 fn archive_name(program: &str, (system, architecture): System<'_>) -> String {
-    format!("{program}-{VERSION}-{system}-{architecture}.tar.gz")
+    format!("{program}-{}-{system}-{architecture}.tar.gz", version())
 }
 
 /// A program with its licences.

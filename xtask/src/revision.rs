@@ -1,32 +1,135 @@
-//! From which commit the sources here are.
+//! The commit of these sources, and the version that follows from it.
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::path::Path;
 use std::process::Command;
+use std::sync::LazyLock;
 
 use processes::run;
 
 use crate::root;
 
-/// For people: seven digits, and `-dirty` when files differ from it. `None` without git, and outside of a clone.
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Returns the version of programs, images, charts and packages that are built from these sources.
+///
+/// Only a clean checkout of the tag `v0.2.0` has the version `0.2.0`. Other commits have a pre-release version with their
+/// time and hash, such as `0.2.0-20260102030405.gabcdef1`. Uncommitted changes add their own hash.
+pub(crate) fn version() -> &'static str {
+    static CACHED: LazyLock<String> = LazyLock::new(|| version_of(root()));
+    &CACHED
+}
+
+/// Returns seven digits of the commit, with `-dirty` if files differ from it. `None` outside of a clone.
 pub(crate) fn short() -> Option<String> {
-    git(&[
-        "describe",
-        "--always",
-        "--dirty",
-        "--abbrev=7",
-        "--exclude=*",
-    ])
+    git(
+        root(),
+        &[
+            "describe",
+            "--always",
+            "--dirty",
+            "--abbrev=7",
+            "--exclude=*",
+        ],
+    )
 }
 
 pub(crate) fn full() -> Option<String> {
-    git(&["rev-parse", "HEAD"])
+    git(root(), &["rev-parse", "HEAD"])
 }
 
-fn git(arguments: &[&str]) -> Option<String> {
-    // Sources without a repository may lie in somebody else's.
-    if !root().join(".git").exists() {
+fn version_of(sources: &Path) -> String {
+    let format = [
+        "log",
+        "-1",
+        "--abbrev=7",
+        "--date=format-local:%Y%m%d%H%M%S",
+        "--format=%cd.g%h",
+    ];
+    let Some(commit) = git(sources, &format) else {
+        return format!("{VERSION}-dev");
+    };
+    if let Some(changes) = changes(sources) {
+        return format!("{VERSION}-{commit}.d{:07x}", changes >> 36);
+    }
+    match git(
+        sources,
+        &["tag", "--points-at", "HEAD", &format!("v{VERSION}")],
+    ) {
+        Some(_) => VERSION.to_owned(),
+        None => format!("{VERSION}-{commit}"),
+    }
+}
+
+/// Returns a hash of the uncommitted changes, if there are any.
+fn changes(sources: &Path) -> Option<u64> {
+    git(sources, &["status", "--porcelain"])?;
+    let mut hasher = DefaultHasher::new();
+    git(sources, &["diff", "--binary", "HEAD"]).hash(&mut hasher);
+    let untracked = git(
+        sources,
+        &["ls-files", "-z", "--others", "--exclude-standard"],
+    );
+    for file in untracked.unwrap_or_default().split_terminator('\0') {
+        (file, std::fs::read(sources.join(file)).ok()).hash(&mut hasher);
+    }
+    Some(hasher.finish())
+}
+
+/// Returns the output of git, unless it fails or prints nothing.
+fn git(sources: &Path, arguments: &[&str]) -> Option<String> {
+    // Sources without a repository may be inside of another project's.
+    if !sources.join(".git").exists() {
         return None;
     }
-    let said = run(Command::new("git").current_dir(root()).args(arguments)).ok()?;
-    let said = said.trim();
-    (!said.is_empty()).then(|| said.to_owned())
+    let output = run(Command::new("git")
+        .current_dir(sources)
+        .env("TZ", "UTC")
+        .args(arguments))
+    .ok()?;
+    let output = output.trim();
+    (!output.is_empty()).then(|| output.to_owned())
+}
+
+#[cfg(test)]
+mod self_tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    #[ignore = "needs git"]
+    fn different_sources_never_have_the_same_version() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let after = |script: &str| {
+            let commit = "commit() { git add . && git -c user.name=test -c user.email=test@example.com commit -qm test; }";
+            let mut shell = Command::new("sh");
+            run(shell
+                .current_dir(&directory)
+                .args(["-e", "-c", &format!("{commit}\n{script}")]))
+            .expect(script);
+            version_of(directory.path())
+        };
+        let versions = [
+            after("echo 1 >file"),
+            after("git init -q; commit"),
+            after(&format!("git tag v{VERSION}")),
+            after("echo 2 >file"),
+            after("echo 3 >file"),
+            after("echo 1 >untracked"),
+            after("echo 2 >untracked"),
+            after("commit"),
+        ];
+        assert_eq!(versions[2], VERSION);
+        assert_eq!(
+            BTreeSet::from_iter(&versions).len(),
+            versions.len(),
+            "{versions:?}"
+        );
+        let commit = git(directory.path(), &["rev-parse", "--short=7", "HEAD"]).expect("a commit");
+        assert!(
+            versions[7].ends_with(&format!(".g{commit}")),
+            "{versions:?}"
+        );
+    }
 }

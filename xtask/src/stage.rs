@@ -1,286 +1,252 @@
-//! One command of a longer run: announced, timed, ended when it hangs, its outcome counted.
+//! Runs the stages of a test run, also from several threads, and counts their results.
 
-use std::collections::VecDeque;
-use std::io::{BufRead, BufReader, IsTerminal as _, Write};
-use std::process::{Child, Command, Stdio};
-use std::sync::mpsc::{self, RecvTimeoutError};
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
-use processes::shown;
+use anyhow::{Context, Result, ensure};
+use e2e_cluster::files;
+use processes::{kill_tree, shown, tail_of};
 
-use crate::ahead::{Ahead, Outcome};
-use crate::conformance::Recorder;
-use crate::interrupt;
-use crate::time_limit::{Guard, LIMIT};
+use crate::conformance::{Outcome, Results};
+use crate::{interrupt, target_directory};
 
-/// How long the output of a process that has ended is still read. Only who leaves something behind that holds it open makes us
-/// wait; a busy machine may need a moment for the last lines.
-const AFTERWARDS: Duration = Duration::from_secs(5);
-/// How many of its last error lines are repeated in the summary when a stage fails.
-const REPEATED: usize = 12;
+/// Timeout of one stage. Tests have their own, in `.config/nextest.toml`.
+const TIMEOUT: Duration = Duration::from_secs(60 * 60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How often a running stage prints the last line of its log.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
+/// Lines of a failed stage's log that the summary prints.
+const LINES: usize = 400;
 
-/// What test programs report.
+/// A test run. Each stage writes to its own log.
+pub(crate) struct Run {
+    start: Instant,
+    directory: PathBuf,
+    counts: Mutex<Counts>,
+}
+
 #[derive(Default)]
 struct Counts {
-    passed: u64,
-    failed: u64,
-    /// The lines about tests that failed.
-    lost: Vec<String>,
+    passed: usize,
+    /// Names of the checks and tests that failed.
+    failed: Vec<String>,
+    /// Number of skipped tests for each reason.
+    skipped: BTreeMap<String, usize>,
+    /// Name, duration and success of each finished stage.
+    stages: Vec<(String, Duration, bool)>,
+    results: Results,
+}
+
+impl Run {
+    /// Starts a run whose logs are in `target/NAME`.
+    pub(crate) fn new(name: &str) -> Result<Self> {
+        let directory = std::path::absolute(target_directory().join(name))?;
+        if directory.exists() {
+            fs::remove_dir_all(&directory)?;
+        }
+        files::make_directory(&directory)?;
+        println!("logs are in {}", directory.display());
+        Ok(Self::in_directory(directory))
+    }
+
+    fn in_directory(directory: PathBuf) -> Self {
+        Self {
+            start: Instant::now(),
+            directory,
+            counts: Mutex::default(),
+        }
+    }
+
+    /// Returns the path of a file of a stage.
+    pub(crate) fn file(&self, stage: &str, extension: &str) -> PathBuf {
+        let name = stage.replace(|letter: char| !letter.is_alphanumeric(), "-");
+        self.directory.join(name).with_extension(extension)
+    }
+
+    /// Runs a command that passes or fails as a whole.
+    pub(crate) fn check(&self, stage: &str, command: &Command) -> Result<bool> {
+        let ok = self.execute(stage, command, "log")?;
+        self.count(stage, ok);
+        Ok(ok)
+    }
+
+    /// Runs a function that passes or fails as a whole.
+    pub(crate) fn call(&self, stage: &str, function: impl FnOnce() -> Result<()>) -> bool {
+        let start = Instant::now();
+        let result = function();
+        if let Err(error) = &result {
+            let _ = fs::write(self.file(stage, "log"), format!("error: {error:#}\n"));
+        }
+        self.finish_stage(stage, start, result.is_ok());
+        self.count(stage, result.is_ok());
+        result.is_ok()
+    }
+
+    /// Runs a command without counting it. Its standard output goes to the stage's file with the extension `output`.
+    pub(crate) fn execute(&self, stage: &str, command: &Command, output: &str) -> Result<bool> {
+        interrupt::check()?;
+        self.print(&format!("start   {stage}"));
+        let log = self.file(stage, "log");
+        files::write(&log, format!("$ {}\n", shown(command)))?;
+        let append = |extension| {
+            File::options()
+                .create(true)
+                .append(true)
+                .open(self.file(stage, extension))
+        };
+        let start = Instant::now();
+        let mut child = with_prefix(&[], command)
+            .stdin(Stdio::null())
+            .stdout(append(output)?)
+            .stderr(append("log")?)
+            .spawn()
+            .with_context(|| format!("cannot start {}", shown(command)))?;
+        let mut progress = PROGRESS_INTERVAL;
+        let status = loop {
+            if let Some(status) = child.try_wait()? {
+                break status;
+            }
+            if start.elapsed() > TIMEOUT {
+                self.print(&format!("timeout {stage}"));
+            }
+            if start.elapsed() > TIMEOUT || interrupt::requested() {
+                kill_tree(child.id());
+                break child.wait()?;
+            }
+            if start.elapsed() > progress {
+                progress += PROGRESS_INTERVAL;
+                let line: String = tail_of(&log, 1).trim().chars().take(100).collect();
+                self.print(&format!("...     {stage}: {line}"));
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        };
+        interrupt::check()?;
+        self.finish_stage(stage, start, status.success());
+        Ok(status.success())
+    }
+
+    /// Counts a check that is not a test.
+    pub(crate) fn count(&self, name: &str, ok: bool) {
+        let mut counts = self.counts();
+        if ok {
+            counts.passed += 1;
+        } else {
+            counts.failed.push(name.to_owned());
+        }
+    }
+
+    /// Counts a test that ran.
+    pub(crate) fn count_test(&self, test: &str, ok: bool) {
+        self.count(test, ok);
+        let outcome = if ok { Outcome::Passed } else { Outcome::Failed };
+        self.counts().results.add(test, outcome);
+    }
+
+    /// Counts a test that did not run.
+    pub(crate) fn skip_test(&self, test: &str, reason: &str) {
+        self.skip(reason);
+        self.counts().results.add(test, Outcome::Skipped);
+    }
+
+    /// Counts a check that did not run.
+    pub(crate) fn skip(&self, reason: &str) {
+        *self.counts().skipped.entry(reason.to_owned()).or_default() += 1;
+    }
+
+    /// Saves the results of the tests for `cargo xtask conformance`. Returns whether every test ran and passed.
+    pub(crate) fn save_results(&self) -> Result<bool> {
+        let counts = self.counts();
+        counts.results.save()?;
+        Ok(counts.failed.is_empty() && counts.skipped.is_empty())
+    }
+
+    /// Prints the summary, and fails if a check or a test failed.
+    pub(crate) fn finish(&self) -> Result<()> {
+        let counts = self.counts();
+        for (stage, ..) in counts.stages.iter().filter(|(.., ok)| !ok) {
+            let log = self.file(stage, "log");
+            println!("\n== {stage}: {}\n{}", log.display(), tail_of(&log, LINES));
+        }
+        println!("\n== summary");
+        for (stage, time, ok) in &counts.stages {
+            println!("{}  {:>6.1} s  {stage}", status(*ok), time.as_secs_f64());
+        }
+        println!("{:>14.1} s  in all\n", self.start.elapsed().as_secs_f64());
+        print!("{}", counts.summary());
+        ensure!(counts.failed.is_empty(), "{} failed", counts.failed.len());
+        Ok(())
+    }
+
+    fn finish_stage(&self, stage: &str, start: Instant, ok: bool) {
+        self.print(&format!("{}  {stage}", status(ok)));
+        self.counts()
+            .stages
+            .push((stage.to_owned(), start.elapsed(), ok));
+    }
+
+    fn print(&self, line: &str) {
+        let seconds = self.start.elapsed().as_secs();
+        println!("{:>2}:{:02}  {line}", seconds / 60, seconds % 60);
+    }
+
+    fn counts(&self) -> MutexGuard<'_, Counts> {
+        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Counts {
-    fn line(&mut self, line: &str) {
-        if line.starts_with("test ") && line.ends_with(" ... FAILED") {
-            self.lost.push(line.to_owned());
-        }
-        if let Some((passed, failed, _)) = parse_result(line) {
-            self.passed += passed;
-            self.failed += failed;
-        }
+    fn summary(&self) -> String {
+        let failed = self.failed.iter().map(|name| format!("failed: {name}\n"));
+        let skipped = self
+            .skipped
+            .iter()
+            .map(|(reason, count)| format!("{count} skipped: {reason}\n"));
+        format!(
+            "{}{} passed, {} failed, {} skipped\n",
+            String::from_iter(failed.chain(skipped)),
+            self.passed,
+            self.failed.len(),
+            self.skipped.values().sum::<usize>()
+        )
     }
 }
 
-/// Counts of a whole run.
-#[derive(Debug)]
-pub(crate) struct Tally {
-    start: Instant,
-    pub(crate) passed: u64,
-    pub(crate) failed: u64,
-    times: Vec<(String, Duration, bool)>,
-    /// What is worth repeating of stages that failed: the name of the stage and lines it wrote.
-    failures: Vec<(String, Vec<String>)>,
-    recorder: Recorder,
+fn status(ok: bool) -> &'static str {
+    if ok { "ok    " } else { "FAILED" }
 }
 
-impl Default for Tally {
-    fn default() -> Self {
-        Self {
-            start: Instant::now(),
-            passed: 0,
-            failed: 0,
-            times: Vec::new(),
-            failures: Vec::new(),
-            recorder: Recorder::default(),
-        }
-    }
+/// Returns a command that uses only the CPU time that the tests leave over.
+pub(crate) fn at_idle_priority(command: &Command) -> Command {
+    // The kernel divides CPU time between sessions first (sched(7), autogroup), so the command gets its own.
+    let script = r#"echo 19 2>/dev/null >/proc/self/autogroup; exec chrt --idle 0 "$@""#;
+    with_prefix(&["setsid", "--wait", "sh", "-c", script, "sh"], command)
 }
 
-impl Tally {
-    /// Runs a check that passes or fails as a whole.
-    pub(crate) fn check(&mut self, name: &str, command: &mut Command) -> Result<bool> {
-        let ok = self.execute(name, command, |_| {})?;
-        self.count(u64::from(ok), u64::from(!ok));
-        Ok(ok)
-    }
-
-    /// Runs a check that is a function of this program.
-    pub(crate) fn call(&mut self, name: &str, act: impl FnOnce() -> Result<()>) {
-        println!("\n== {name} ({})", self.elapsed());
-        let start = Instant::now();
-        let outcome = act();
-        if let Err(error) = &outcome {
-            eprintln!("error: {error:#}");
-            self.failures
-                .push((name.to_owned(), vec![format!("{error:#}")]));
+/// Returns a copy of `command` with `prefix` before its program.
+fn with_prefix(prefix: &[&str], command: &Command) -> Command {
+    let mut copy = match prefix.split_first() {
+        Some((program, arguments)) => {
+            let mut copy = Command::new(program);
+            copy.args(arguments).arg(command.get_program());
+            copy
         }
-        self.times
-            .push((name.to_owned(), start.elapsed(), outcome.is_ok()));
-        self.count(u64::from(outcome.is_ok()), u64::from(outcome.is_err()));
-    }
-
-    /// Runs `cargo test` and adds up what each of its test programs reports.
-    pub(crate) fn cargo_test(&mut self, name: &str, command: &mut Command) -> Result<bool> {
-        let mut counts = Counts::default();
-        let mut recorder = std::mem::take(&mut self.recorder);
-        let ok = self.execute(name, command, |line| {
-            recorder.line(line);
-            counts.line(line);
-        })?;
-        self.recorder = recorder;
-        self.add_up(name, ok, counts)?;
-        Ok(ok)
-    }
-
-    /// Waits for a `cargo test` that was begun beside other stages, shows what it wrote and adds it up.
-    pub(crate) fn cargo_test_ahead(&mut self, name: &str, begun: Ahead) -> Result<()> {
-        println!("\n== {name}, begun earlier ({})", self.elapsed());
-        let Outcome { ok, took, text } = begun.finish()?;
-        let mut counts = Counts::default();
-        for line in text.lines() {
-            println!("{line}");
-            self.recorder.line(line);
-            counts.line(line);
-        }
-        self.times.push((name.to_owned(), took, ok));
-        self.add_up(name, ok, counts)
-    }
-
-    /// Waits for a check that was begun beside other stages, and shows what it wrote.
-    pub(crate) fn check_ahead(&mut self, name: &str, begun: Ahead) -> Result<()> {
-        println!("\n== {name}, begun earlier ({})", self.elapsed());
-        let Outcome { ok, took, text } = begun.finish()?;
-        print!("{text}");
-        self.times.push((name.to_owned(), took, ok));
-        if !ok {
-            let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-            let last = lines.split_off(lines.len().saturating_sub(REPEATED));
-            self.failures.push((name.to_owned(), last));
-        }
-        self.count(u64::from(ok), u64::from(!ok));
-        Ok(())
-    }
-
-    fn add_up(&mut self, name: &str, ok: bool, mut counts: Counts) -> Result<()> {
-        self.recorder.save()?;
-        if !counts.lost.is_empty() {
-            self.failures.push((name.to_owned(), counts.lost));
-        }
-        // A test program that dies, or does not build, reports no failed test of its own.
-        if !ok && counts.failed == 0 {
-            counts.failed = 1;
-        }
-        self.count(counts.passed, counts.failed);
-        Ok(())
-    }
-
-    /// Prints what each stage took, why stages failed, and the closing line. The reasons stand far above already, but of a
-    /// long run often only the end is kept.
-    pub(crate) fn report(&self) {
-        println!("\n== summary");
-        for (name, time, ok) in &self.times {
-            let verdict = if *ok { "ok    " } else { "FAILED" };
-            println!("{verdict}  {:>6.1} s  {name}", time.as_secs_f64());
-        }
-        println!("{:>16.1} s  in all", self.start.elapsed().as_secs_f64());
-        for (name, lines) in &self.failures {
-            println!("\n== failed: {name}");
-            for line in lines {
-                println!("{line}");
-            }
-        }
-        println!("\n{} passed, {} failed", self.passed, self.failed);
-    }
-
-    /// How far into the run this is.
-    fn elapsed(&self) -> String {
-        let seconds = self.start.elapsed().as_secs();
-        format!("after {}:{:02} min", seconds / 60, seconds % 60)
-    }
-
-    fn count(&mut self, passed: u64, failed: u64) {
-        self.passed += passed;
-        self.failed += failed;
-    }
-
-    fn execute(
-        &mut self,
-        name: &str,
-        command: &mut Command,
-        mut on_line: impl FnMut(&str),
-    ) -> Result<bool> {
-        interrupt::check()?;
-        println!("\n== {name} ({})\n$ {}", self.elapsed(), shown(command));
-        std::io::stdout().flush()?;
-        let start = Instant::now();
-        command.stdin(Stdio::null()).stdout(Stdio::piped());
-        // On a terminal, what runs draws its progress there itself.
-        if !std::io::stderr().is_terminal() {
-            command.stderr(Stdio::piped());
-        }
-        let mut child = command
-            .spawn()
-            .with_context(|| format!("cannot start {}", shown(command)))?;
-        let errors = child.stderr.take().map(lines_of).map(pass_on);
-        let guard = Guard::new(child.id(), LIMIT, interrupt::requested);
-        if let Some(output) = child.stdout.take() {
-            let lines = lines_of(output);
-            while let Some(line) = next_line(&lines, &mut child)? {
-                println!("{line}");
-                on_line(&line);
-            }
-        }
-        let mut ok = child.wait()?.success();
-        let late = guard.ended_it();
-        interrupt::check()?;
-        if late {
-            eprintln!(
-                "error: {name}: ended after {} minutes; its last lines above say what it was waiting for",
-                LIMIT.as_secs() / 60
-            );
-            ok = false;
-        }
-        self.times.push((name.to_owned(), start.elapsed(), ok));
-        if let (false, Some(errors)) = (ok, errors) {
-            let lines = errors.recv_timeout(2 * AFTERWARDS).unwrap_or_default();
-            self.failures.push((name.to_owned(), lines.into()));
-        }
-        Ok(ok)
-    }
-}
-
-/// Writes error lines on as they come. Once there are no more, answers the first panic, which the others often follow from, and
-/// the last lines.
-fn pass_on(lines: mpsc::Receiver<String>) -> mpsc::Receiver<VecDeque<String>> {
-    let (sender, last_lines) = mpsc::channel();
-    std::thread::spawn(move || {
-        let (mut first, mut last) = (VecDeque::new(), VecDeque::new());
-        for line in lines {
-            eprintln!("{line}");
-            if first.len() < REPEATED && (!first.is_empty() || line.contains(" panicked at ")) {
-                first.push_back(line);
-                continue;
-            }
-            if last.len() == REPEATED {
-                last.pop_front();
-            }
-            last.push_back(line);
-        }
-        first.append(&mut last);
-        let _ = sender.send(first);
-    });
-    last_lines
-}
-
-/// Reads lines on a thread of its own. A program that a test left behind may hold the output open for ever, so nobody may
-/// wait for its end.
-fn lines_of(output: impl std::io::Read + Send + 'static) -> mpsc::Receiver<String> {
-    let (sender, lines) = mpsc::channel();
-    std::thread::spawn(move || {
-        for line in BufReader::new(output).lines() {
-            let Ok(line) = line else { return };
-            if sender.send(line).is_err() {
-                return;
-            }
-        }
-    });
-    lines
-}
-
-/// The next line; none when the output has ended, or when the process has and nothing came for a moment.
-fn next_line(lines: &mpsc::Receiver<String>, child: &mut Child) -> Result<Option<String>> {
-    loop {
-        match lines.recv_timeout(AFTERWARDS) {
-            Ok(line) => return Ok(Some(line)),
-            Err(RecvTimeoutError::Disconnected) => return Ok(None),
-            Err(RecvTimeoutError::Timeout) => {
-                if child.try_wait()?.is_some() {
-                    return Ok(None);
-                }
-            }
-        }
-    }
-}
-
-/// `(passed, failed, ignored)` of a line such as `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
-fn parse_result(line: &str) -> Option<(u64, u64, u64)> {
-    let counts = line.strip_prefix("test result: ")?.split_once(". ")?.1;
-    let number = |word: &str| {
-        counts
-            .split("; ")
-            .find_map(|part| part.strip_suffix(word)?.trim().parse().ok())
+        None => Command::new(command.get_program()),
     };
-    Some((number("passed")?, number("failed")?, number("ignored")?))
+    copy.args(command.get_args());
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => copy.env(name, value),
+            None => copy.env_remove(name),
+        };
+    }
+    if let Some(directory) = command.get_current_dir() {
+        copy.current_dir(directory);
+    }
+    copy
 }
 
 #[cfg(test)]
@@ -288,89 +254,31 @@ mod self_tests {
     use super::*;
 
     #[test]
-    fn a_result_line_of_the_test_runner_is_counted() {
-        let line = "test result: FAILED. 12 passed; 3 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.1s";
-        assert_eq!(parse_result(line), Some((12, 3, 1)));
-        assert_eq!(parse_result("test wire::round_trip ... ok"), None);
-    }
-
-    #[test]
-    fn what_hangs_is_ended_with_all_that_it_started() {
-        let mut child = Command::new("sh")
-            .args(["-c", "sleep 600 & echo $!; wait"])
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("a shell");
-        let mut line = String::new();
-        let output = child.stdout.take().expect("its output");
-        let mut output = BufReader::new(output);
-        output.read_line(&mut line).expect("a line");
-        let guard = Guard::new(child.id(), Duration::from_millis(1), || false);
-        // The pipe closes only when the sleeper is gone as well.
-        assert_eq!(output.read_line(&mut line).expect("the end"), 0);
-        assert!(!child.wait().expect("its end").success());
-        assert!(guard.ended_it());
-    }
-
-    #[test]
-    fn what_runs_is_ended_when_the_user_wants_an_end_and_is_not_called_late() {
-        let mut child = Command::new("sleep").arg("600").spawn().expect("sleep");
-        let guard = Guard::new(child.id(), LIMIT, || true);
-        assert!(!child.wait().expect("its end").success());
-        assert!(!guard.ended_it());
-    }
-
-    #[test]
-    fn what_is_left_behind_with_the_output_does_not_hold_up_the_rest() {
-        let mut tally = Tally::default();
-        let begun = Instant::now();
+    fn a_stage_keeps_its_output_and_does_not_wait_for_a_process_that_it_leaves_behind() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let run = Run::in_directory(directory.path().to_owned());
         let mut command = Command::new("sh");
-        command.args(["-c", "sleep 60 & echo $!"]);
-        let mut line = String::new();
-        let ok = tally
-            .execute("leaves something", &mut command, |said| {
-                line = said.to_owned()
-            })
-            .expect("a shell");
-        assert!(ok && begun.elapsed() < Duration::from_secs(30));
-        processes::kill_tree(line.parse().expect("its process id"));
+        command
+            .args(["-c", "sleep 3000 & echo $!; echo $WORD >&2; exit 3"])
+            .env("WORD", "one");
+        assert!(!run.execute("a stage", &command, "out").expect("a shell"));
+        let read = |extension| fs::read_to_string(run.file("a stage", extension)).expect("a file");
+        kill_tree(read("out").trim().parse().expect("a process id"));
+        assert!(read("log").ends_with("\none\n"));
     }
 
     #[test]
-    fn a_run_that_dies_without_a_result_counts_as_failed() {
-        let mut tally = Tally::default();
-        let ok = tally
-            .cargo_test("dies", Command::new("false").args(["--no-result"]))
-            .expect("`false` exists");
-        assert!(!ok);
-        assert_eq!((tally.passed, tally.failed), (0, 1));
-    }
-
-    #[test]
-    fn the_first_panic_is_kept_however_much_follows() {
-        let (sender, lines) = mpsc::channel();
-        let panic = ["thread 'one' panicked at a.rs:1:1:", "the cause"];
-        let all = ["building"].into_iter().chain(panic).chain(["more"; 100]);
-        for line in all {
-            sender.send(line.to_owned()).expect("a receiver");
-        }
-        drop(sender);
-        let kept = Vec::from(pass_on(lines).recv().expect("the end"));
-        assert_eq!(kept[..2], panic);
-    }
-
-    #[test]
-    fn the_last_lines_of_many_are_kept() {
-        let (sender, lines) = mpsc::channel();
-        for number in 0..3 * REPEATED {
-            sender.send(format!("line {number}")).expect("a receiver");
-        }
-        drop(sender);
-        let last = pass_on(lines).recv().expect("the end");
-        assert_eq!(last.len(), REPEATED);
+    fn skipped_tests_are_counted_by_reason_and_not_as_passed() {
+        let run = Run::in_directory(PathBuf::new());
+        run.count_test("a", true);
+        run.skip_test("b", "needs root");
+        run.skip_test("c", "needs root");
+        assert!(run.finish().is_ok());
+        run.count_test("d", false);
         assert_eq!(
-            last.back().map(String::as_str),
-            Some(format!("line {}", 3 * REPEATED - 1).as_str())
+            run.counts().summary(),
+            "failed: d\n2 skipped: needs root\n1 passed, 1 failed, 2 skipped\n"
         );
+        assert!(run.finish().is_err());
     }
 }

@@ -1,19 +1,36 @@
 //! `cargo xtask test`: everything that must hold before a change lands.
+//!
+//! Most lab and cluster tests wait most of the time. So after the build, three sequences run at the same time: the tests of the
+//! main cluster, the other tests, and the checks that only compute, at idle priority.
 
-use std::collections::BTreeSet;
 use std::process::Command;
 
 use anyhow::{Result, bail};
-use clap::ValueEnum as _;
-use e2e_cluster::like::Like;
+use e2e_cluster::place::Place;
+use e2e_cluster::programs::Versions;
 
-use crate::ahead::Ahead;
-use crate::stage::Tally;
+use crate::cluster::Own;
+use crate::nextest::{Nextest, Stage};
+use crate::stage::{Run, at_idle_priority};
 use crate::workspace::{self, cargo};
 use crate::{
-    cluster, conformance, generate, instructions, interrupt, layers, licences, programs, released,
-    target_directory, windows,
+    cluster, conformance, generate, images, interrupt, layers, licences, programs, windows,
 };
+
+// These filtersets divide all tests between them, except for the one of `cargo xtask test-upgrade`.
+const PAGES: &str = "binary_id(e2e::pages)";
+const SIMULATION: &str = "binary_id(e2e::worlds)";
+const CHART: &str = "binary_id(e2e::chart)";
+const LAB: &str = "binary_id(e2e::lab) - test(/^alone::/)";
+const LAB_ALONE: &str = "binary_id(e2e::lab) & test(/^alone::/)";
+const CLUSTER: &str = "binary_id(e2e::cluster) - test(/^upgrade::/)";
+const UNIT: &str = "not binary_id(/^e2e::(pages|worlds|chart|lab|cluster)$/)";
+
+/// Unit tests that run again with a real API server, which must agree with them.
+const VALIDATION_RULES: &str = "binary_id(crds::cel_rules)";
+/// Cluster tests that run on the other kinds of cluster too.
+const EVERY_CLUSTER: &str = "binary_id(e2e::cluster) & test(/^(injection|pod_life|quickstart|services)::/) \
+    - test(the_webhook_answers_quickly)";
 
 /// Options of `cargo xtask test`.
 #[derive(clap::Args)]
@@ -25,280 +42,240 @@ pub(crate) struct Arguments {
 
 /// Parts of the tests.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Part {
+enum Part {
     /// Format, lints, layers, generated files, documentation, licences
     Static,
-    /// Unit and property tests, and what a packet costs in instructions
+    /// Unit and property tests, the simulation, and instruction counts
     Unit,
     /// Tests on real processes in network namespaces, and with independent tools
     Lab,
-    /// Tests on a real Kubernetes that is made for them on this machine and removed after them
+    /// Tests of the charts, and on Kubernetes clusters that are created for them on this machine
     Cluster,
 }
 
 impl Part {
-    /// Programs that its tests call and that are not ours.
+    const ALL: [Self; 4] = [Self::Static, Self::Unit, Self::Lab, Self::Cluster];
+
+    /// Returns the third-party programs that its tests run.
     fn programs(self) -> &'static [&'static str] {
         match self {
             Self::Static => &["git"],
-            Self::Unit => &["ip", "nft", "openssl", "tcpdump", "tshark", "valgrind"],
+            Self::Unit => &["ip", "nft", "openssl", "python3", "tshark", "valgrind"],
             Self::Lab => &[
                 "charon-systemd",
+                "curl",
                 "ip",
                 "nft",
                 "openssl",
                 "ping",
                 "prometheus",
                 "promtool",
+                "python3",
                 "swanctl",
                 "tshark",
             ],
-            // Those of the cluster itself are looked for with all else that it needs.
+            // `cluster::check` looks for those of the cluster itself.
             Self::Cluster => &[
-                "busybox", "curl", "etcdctl", "iperf3", "lua5.4", "ping", "promtool", "zstd",
+                "busybox", "curl", "etcdctl", "iperf3", "lua5.4", "ping", "promtool", "python3",
             ],
         }
     }
 }
 
-/// Tests at the same time, where most of them wait for others most of the time: labs, and all others.
-const TOGETHER: &str = "--test-threads=4";
-const MANY_TOGETHER: &str = "--test-threads=6";
-/// Cluster tests that need the cluster for themselves: they break or replace parts that all use, or judge how long something
-/// takes. `used_rights` looks back at what all before it did, by name.
-const ALONE: &[&str] = &[
-    "disruption::",
-    "injection::the_webhook_answers_quickly",
-    "key_servers::key_servers_come",
-    "node_failures::",
-    "uninstallation::",
-    "used_rights::the_operator_used",
-    "versions::",
-];
-
-/// Runs the parts and prints the counts; fails when anything failed.
+/// Runs the parts and prints the counts. Fails if a check or a test failed.
 pub(crate) fn run(arguments: &Arguments) -> Result<()> {
-    let wanted = |part| arguments.only.is_none_or(|only| only == part);
-    let parts = Part::value_variants().iter().copied();
-    let programs: BTreeSet<&str> = parts
-        .filter(|part| wanted(*part))
-        .flat_map(|part| part.programs().iter().copied())
+    let parts = arguments.only.map_or(Part::ALL.to_vec(), |part| vec![part]);
+    let mut needed: Vec<&str> = parts
+        .iter()
+        .flat_map(|part| part.programs())
+        .copied()
         .collect();
-    programs::require(&Vec::from_iter(programs), "xtask/setup --tests")?;
-    if (wanted(Part::Lab) || wanted(Part::Cluster)) && !programs::is_root() {
-        bail!(
-            "the lab and cluster tests make network namespaces: run as root, or `cargo xtask test --only unit`"
-        );
-    }
-    if wanted(Part::Cluster) {
+    needed.sort_unstable();
+    needed.dedup();
+    programs::require(&needed, "xtask/setup --tests")?;
+    if parts.contains(&Part::Cluster) && programs::is_root() {
         cluster::check()?;
     }
     interrupt::defer()?;
-    // On a new machine that takes longest of all, and many tests leave the processors idle.
-    let _kubernetes = match arguments.only {
-        None => Some(Ahead::prepare(&["cluster", "build"])?),
-        Some(_) => None,
-    };
-    let mut tally = Tally::default();
-    if wanted(Part::Static) {
-        static_checks(&mut tally)?;
-    }
-    if wanted(Part::Unit) {
-        unit_tests(&mut tally)?;
-    }
-    if wanted(Part::Lab) {
-        lab_tests(&mut tally)?;
-    }
-    let mut beside = None;
-    if wanted(Part::Cluster) {
-        let own = cluster::Own::new(target_directory().join("getvpn-tests"))?;
-        let built = tally.check("Kubernetes for the tests", &mut own.xtask(&["build"]))?;
-        if arguments.only.is_none() {
-            beside = Some(Beside::start()?);
+
+    let run = Run::new("test-logs")?;
+    let mut prepared = true;
+    let nextest = std::thread::scope(|scope| {
+        if parts.contains(&Part::Cluster) {
+            scope.spawn(|| prepared = run.call("download or build Kubernetes", install_kubernetes));
         }
-        if built {
-            cluster_tests(&mut tally, &own)?;
+        Nextest::build(&run)
+    })?;
+    if let Some(nextest) = nextest.filter(|_| prepared) {
+        Tests {
+            run: &run,
+            nextest,
+            parts: &parts,
         }
+        .run()?;
     }
-    match beside {
-        Some(beside) => beside.finish(&mut tally)?,
-        None if wanted(Part::Unit) => {
-            tally.call("instructions", || {
-                instructions::run(&instructions::Arguments::default())
-            });
-            tally.cargo_test("simulation", &mut simulation())?;
-        }
-        None => {}
+    if run.save_results()? && arguments.only.is_none() {
+        run.call("conformance rows", conformance::check_results);
     }
-    if wanted(Part::Static) {
-        licences::check(&mut tally)?;
-    }
-    tally.report();
-    if tally.failed > 0 {
-        bail!("{} failed", tally.failed);
+    run.finish()
+}
+
+fn install_kubernetes() -> Result<()> {
+    let place = Place::from_environment()?;
+    e2e_cluster::up::build(&place, Versions::Current)?;
+    if has_micromamba() && programs::is_root() {
+        Versions::Oldest.install(&place)?;
     }
     Ok(())
 }
 
-fn unit_tests(tally: &mut Tally) -> Result<()> {
-    let others = workspace::integration_tests("e2e", true)?;
-    tally.cargo_test(
-        "unit and property tests",
-        workspace::tests(others).args(["--lib", "--bins", "--", MANY_TOGETHER]),
-    )?;
-    tally.cargo_test(
-        "examples in the documentation",
-        cargo().args(["test", "--workspace", "--locked", "--doc"]),
-    )?;
-    Ok(())
+fn has_micromamba() -> bool {
+    processes::find("micromamba").is_some()
 }
 
-/// What runs beside cluster tests, which leave the processors idle most of the time.
-struct Beside {
-    instructions: Ahead,
-    simulation: Ahead,
-    cargo_deny: Option<Ahead>,
+struct Tests<'a> {
+    run: &'a Run,
+    nextest: Nextest<'a>,
+    parts: &'a [Part],
 }
 
-impl Beside {
-    fn start() -> Result<Self> {
-        let build = licences::build()?;
-        let xtask = ["run", "--quiet", "--locked", "--package", "xtask", "--"];
-        Ok(Self {
-            // By way of cargo: this program's own file may have been built again since it started.
-            instructions: Ahead::start(cargo().args(xtask).arg("instructions"))?,
-            simulation: Ahead::start(&simulation())?,
-            cargo_deny: build.as_ref().map(Ahead::start).transpose()?,
-        })
-    }
-
-    fn finish(self, tally: &mut Tally) -> Result<()> {
-        tally.check_ahead("instructions", self.instructions)?;
-        tally.cargo_test_ahead("simulation", self.simulation)?;
-        if let Some(build) = self.cargo_deny {
-            // Should it fail, whoever needs the program builds it again and says why.
-            build.finish()?;
+impl Tests<'_> {
+    fn run(&self) -> Result<()> {
+        if self.wants(Part::Static) {
+            // This rewrites files of the chart for a moment, so nothing may run beside it.
+            self.run.call("generated files", generate::check);
+        }
+        if self.wants(Part::Cluster) && programs::is_root() {
+            self.run.call("images", || images::pack_all("dev"));
+        }
+        std::thread::scope(|scope| {
+            let sequences = [Self::main_cluster, Self::other_tests, Self::computations];
+            let threads = sequences.map(|sequence| scope.spawn(move || sequence(self)));
+            threads
+                .into_iter()
+                .try_for_each(|thread| match thread.join() {
+                    Ok(result) => result,
+                    Err(_) => bail!("a sequence of tests panicked"),
+                })
+        })?;
+        if self.wants(Part::Lab) {
+            self.nextest
+                .run(&Stage::new("lab tests that measure", LAB_ALONE, 1))?;
         }
         Ok(())
     }
-}
 
-/// Thousands of worlds in virtual time: nothing in them depends on how busy the machine is.
-fn simulation() -> Command {
-    let mut command = workspace::tests(["worlds"]);
-    command.args(["--", "--nocapture"]);
-    command
-}
-
-fn static_checks(tally: &mut Tally) -> Result<()> {
-    tally.check("format", cargo().args(["fmt", "--all", "--check"]))?;
-    let mut lints = cargo();
-    lints.args(["clippy", "--workspace", "--all-targets", "--locked"]);
-    tally.check("lints", lints.args(["--", "-D", "warnings"]))?;
-    tally.check("kubectl plugin for Windows", &mut windows::check())?;
-    tally.call("layers", layers::run);
-    tally.call("generated files", generate::check);
-    tally.call("conformance page", conformance::check_page);
-    tally.cargo_test("pages", &mut workspace::tests(["pages"]))?;
-    let mut doc = cargo();
-    doc.args(["doc", "--workspace", "--no-deps", "--locked"]);
-    doc.arg("--document-private-items");
-    tally.check("documentation", doc.env("RUSTDOCFLAGS", "-D warnings"))?;
-    Ok(())
-}
-
-/// Tests on real processes, each in network namespaces of its own. Those that measure are alone.
-fn lab_tests(tally: &mut Tally) -> Result<()> {
-    if !tally.check("programs for the lab", &mut workspace::builder())? {
-        return Ok(());
+    fn wants(&self, part: Part) -> bool {
+        self.parts.contains(&part)
     }
-    let lab = |arguments: &[&str]| {
-        let mut command = workspace::tests(["lab"]);
-        command.arg("--").args(arguments);
-        command.env("GETVPN_BIN_DIR", workspace::development_directory());
-        command
-    };
-    let mut together = lab(&["--skip", "alone::", TOGETHER]);
-    let mut alone = lab(&["alone::", "--test-threads=1"]);
-    let outcome = tally
-        .cargo_test("lab and interoperability tests", &mut together)
-        .and_then(|_| tally.cargo_test("lab tests that measure", &mut alone));
-    if interrupt::requested() {
-        println!(
-            "\nnote: the lab of a test may still be up: `kubectl-getvpn lab down` says which, and ends it"
-        );
-    }
-    outcome.map(drop)
-}
 
-/// Tests on a cluster of their own, beside one that a user may have running.
-fn cluster_tests(tally: &mut Tally, own: &cluster::Own) -> Result<()> {
-    for like in Like::ALL {
-        let outcome = match like {
-            Like::Plain => on_cluster(tally, own),
-            other => on_other_cluster(tally, own, other.name()),
-        };
-        // Also after Ctrl-C: nothing else looks for this cluster.
-        tally.call("end of the cluster", || own.down());
-        outcome?;
-    }
-    Ok(())
-}
-
-/// Cluster tests that cover a day's work and need no cluster for themselves: those that run on every kind of cluster.
-const EVERYWHERE: &[&str] = &["injection::", "pod_life::", "quickstart::", "services::"];
-
-/// The same getvpn on a cluster as others run it.
-fn on_other_cluster(tally: &mut Tally, own: &cluster::Own, like: &str) -> Result<()> {
-    let up = ["up", "--like", like];
-    let name = |of: &str| format!("{of} as `{like}`");
-    let ready = tally.check(&name("a cluster"), &mut own.xtask(&up))?
-        && tally.check(
-            &name("images and chart on a cluster"),
-            &mut own.xtask(&["install", "--profile", "dev"]),
-        )?;
-    if ready {
-        tally.cargo_test(&name("cluster tests"), &mut together_on(own, EVERYWHERE))?;
-    }
-    Ok(())
-}
-
-/// Cluster tests with these arguments.
-fn on(own: &cluster::Own, arguments: &[&str]) -> Command {
-    let mut command = workspace::tests(["cluster"]);
-    command.args(["--", "--ignored"]).args(arguments);
-    command.env("GETVPN_BIN_DIR", workspace::development_directory());
-    own.environment(&mut command);
-    command
-}
-
-/// Those of these cluster tests that can run side by side; of all, when none is named.
-fn together_on(own: &cluster::Own, names: &[&str]) -> Command {
-    let mut command = on(own, &["--show-output", "--test-threads=3"]);
-    command.args(names);
-    command.args(ALONE.iter().flat_map(|name| ["--skip", name]));
-    command
-}
-
-fn on_cluster(tally: &mut Tally, own: &cluster::Own) -> Result<()> {
-    tally.cargo_test("charts", own.environment(&mut workspace::tests(["chart"])))?;
-    let ready = tally.check("a cluster for the tests", &mut own.xtask(&["up"]))?
-        && tally.check(
-            "images and chart",
-            &mut own.xtask(&["install", "--profile", "dev"]),
-        )?;
-    if ready {
-        tally.cargo_test(
-            "admission rules, asked of the API server",
-            own.environment(&mut workspace::tests(["cel_rules"])),
-        )?;
-        tally.cargo_test("cluster tests", &mut together_on(own, &[]))?;
-        let mut tests = on(own, &["--nocapture", "--test-threads=1"]);
-        tests.args(ALONE);
-        if let Some(folder) = released::prepare(tally, own)? {
-            tests.env("GETVPN_RELEASED", folder);
+    fn main_cluster(&self) -> Result<()> {
+        if self.wants(Part::Cluster) {
+            self.on_cluster("plain", &[], vec![Stage::new("cluster tests", CLUSTER, 4)])?;
         }
-        tally.cargo_test("cluster tests that need it for themselves", &mut tests)?;
+        Ok(())
     }
-    Ok(())
+
+    fn other_tests(&self) -> Result<()> {
+        if self.wants(Part::Unit) {
+            self.nextest.run(&Stage::new("unit tests", UNIT, 6))?;
+        }
+        if self.wants(Part::Lab) {
+            self.nextest.run(&Stage::new("lab tests", LAB, 4))?;
+        }
+        if self.wants(Part::Cluster) {
+            let cloud = vec![
+                Stage::new("validation rules on the API server", VALIDATION_RULES, 1),
+                Stage::new("cluster tests as in a cloud", EVERY_CLUSTER, 4),
+            ];
+            self.on_cluster("cloud", &[], cloud)?;
+            let oldest = has_micromamba().then_some("--oldest");
+            if oldest.is_none() {
+                self.run
+                    .skip("the oldest supported Kubernetes needs micromamba");
+            }
+            let hardened = Stage::new("cluster tests when hardened", EVERY_CLUSTER, 4);
+            self.on_cluster("hardened", oldest.as_slice(), vec![hardened])?;
+        }
+        Ok(())
+    }
+
+    /// Creates a cluster, installs getvpn, runs the stages and removes the cluster.
+    fn on_cluster(&self, like: &str, options: &[&str], stages: Vec<Stage>) -> Result<()> {
+        if !programs::is_root() {
+            return stages
+                .iter()
+                .try_for_each(|stage| self.nextest.skip(stage, "needs root for a cluster"));
+        }
+        let own = Own::new(&format!("getvpn-tests-{like}"))?;
+        own.remove_after(self.run, || {
+            let up = own.xtask(&[&["up", "--like", like], options].concat());
+            let ready = self.run.check(&format!("create the {like} cluster"), &up)?
+                && self.run.check(
+                    &format!("install on the {like} cluster"),
+                    &own.xtask(&["install", "--packed"]),
+                )?;
+            for stage in stages {
+                if ready {
+                    self.nextest.run(&own.connect(stage)?)?;
+                } else {
+                    self.nextest.skip(&stage, "the cluster did not start")?;
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Runs the checks whose results do not depend on how busy the machine is.
+    fn computations(&self) -> Result<()> {
+        let check = |name, command: &mut Command| {
+            self.run.check(name, &at_idle_priority(command)).map(drop)
+        };
+        let test = |name, filter| {
+            self.nextest
+                .run(&Stage::new(name, filter, 2).at_idle_priority())
+                .map(drop)
+        };
+        if self.wants(Part::Static) {
+            self.run.call("layers", layers::run);
+            self.run.call("conformance page", conformance::check_page);
+            check("format", cargo().args(["fmt", "--all", "--check"]))?;
+            let lints = [
+                "clippy",
+                "--workspace",
+                "--all-targets",
+                "--locked",
+                "--",
+                "-D",
+                "warnings",
+            ];
+            check("lints", cargo().args(lints))?;
+            check("kubectl plugin for Windows", &mut windows::check())?;
+            let doc = [
+                "doc",
+                "--workspace",
+                "--no-deps",
+                "--locked",
+                "--document-private-items",
+            ];
+            check(
+                "documentation",
+                cargo().args(doc).env("RUSTDOCFLAGS", "-D warnings"),
+            )?;
+            licences::check(self.run)?;
+            test("pages", PAGES)?;
+        }
+        if self.wants(Part::Unit) {
+            check(
+                "examples in the documentation",
+                cargo().args(["test", "--workspace", "--locked", "--doc"]),
+            )?;
+            check("instructions", workspace::xtask().arg("instructions"))?;
+            test("simulation", SIMULATION)?;
+        }
+        if self.wants(Part::Cluster) {
+            test("charts", CHART)?;
+        }
+        Ok(())
+    }
 }

@@ -3,30 +3,33 @@
 //! What features a dependency has is what the selected crates ask for together. Commands that select one crate or
 //! another would build kube, k8s-openapi and what they need once for each selection, which costs minutes.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use cargo_metadata::{MetadataCommand, TargetKind};
 
 use crate::architecture::Architecture;
 use crate::debian::System;
 use crate::{programs, revision, root, target_directory};
-
-/// What proptest makes its cases from.
-const PROPERTY_SEED: &str = "PROPTEST_RNG_SEED";
 
 /// What the compiler is told for every program that somebody will use.
 const FOR_USE: &str = "-C target-feature=+crt-static -C debug-assertions=off";
 
 /// Cargo in this workspace.
 pub(crate) fn cargo() -> Command {
-    let mut command = Command::new(env!("CARGO"));
+    outside_of_cargo(Command::new(env!("CARGO")))
+}
+
+/// Runs a command in the workspace, without the variables that `cargo run` set for this program. Build scripts of dependencies
+/// watch them, and would be built again with all that depends on them.
+pub(crate) fn outside_of_cargo(mut command: Command) -> Command {
     command.current_dir(root());
-    // That of this program, from the cargo that started it. Build scripts of dependencies watch it: they, and all that depends
-    // on them, would be built again for every change between this way and the plain one.
-    command.env_remove("CARGO_MANIFEST_DIR");
+    for (name, _) in std::env::vars_os() {
+        let text = name.to_string_lossy();
+        if text.starts_with("CARGO_PKG_") || text.starts_with("CARGO_MANIFEST_") {
+            command.env_remove(name);
+        }
+    }
     command
 }
 
@@ -39,7 +42,22 @@ pub(crate) fn build() -> Result<()> {
 pub(crate) fn builder() -> Command {
     let mut command = cargo();
     command.args(["build", "--workspace", "--bins", "--examples"]);
-    command.args(["--locked", "--quiet"]);
+    command.arg("--locked");
+    command
+}
+
+/// Returns the variables that give the programs their version and commit.
+pub(crate) fn version_variables() -> [(&'static str, String); 2] {
+    [
+        ("GETVPN_VERSION", revision::version().to_owned()),
+        ("GETVPN_COMMIT", revision::short().unwrap_or_default()),
+    ]
+}
+
+/// Returns this program as a command that does not start cargo, and so does not wait for a build.
+pub(crate) fn xtask() -> Command {
+    let mut command = Command::new(development_directory().join("xtask"));
+    command.current_dir(root());
     command
 }
 
@@ -122,7 +140,7 @@ pub(crate) fn build_static(
         // With debug assertions `gikev2` keeps the keys of an IKE SA for dissectors. No profile and no variable may bring
         // that into a program that somebody uses: of two such flags the later one, this, holds.
         .env("RUSTFLAGS", format!("{FOR_USE} {}", flags.join(" ")).trim())
-        .env("GETVPN_COMMIT", revision::short().unwrap_or_default())
+        .envs(version_variables())
         .envs(environment.iter().copied());
     programs::run_shown(&mut command, "the programs do not build")?;
     let directory = if profile == "dev" { "debug" } else { profile };
@@ -151,53 +169,4 @@ fn host() -> Result<String> {
         .lines()
         .find_map(|line| line.strip_prefix("host: ").map(str::to_owned))
         .context("rustc does not say what machine this is")
-}
-
-/// `cargo test` over the workspace, of these integration tests. As root nothing may be missing that a test needs: what
-/// would be skipped fails. Property tests take the same cases every time, so that a change is judged by what it changes;
-/// `cargo test` alone looks at new ones, unless this variable is set.
-pub(crate) fn tests<Name: AsRef<str>>(names: impl IntoIterator<Item = Name>) -> Command {
-    let mut command = cargo();
-    command.args(["test", "--workspace", "--locked", "--no-fail-fast"]);
-    if std::env::var_os(PROPERTY_SEED).is_none() {
-        command.env(PROPERTY_SEED, "9838");
-    }
-    if programs::is_root() {
-        command.env("CI", "1");
-    }
-    for name in names {
-        command.args(["--test", name.as_ref()]);
-    }
-    command
-}
-
-/// Names of the integration tests of the package `of`, or of all packages but that one.
-pub(crate) fn integration_tests(of: &str, others: bool) -> Result<BTreeSet<String>> {
-    let metadata = MetadataCommand::new()
-        .current_dir(root())
-        .no_deps()
-        .other_options(["--locked".to_owned()])
-        .exec()
-        .context("cargo metadata")?;
-    let packages = metadata.packages.iter();
-    Ok(packages
-        .filter(|package| (package.name.as_str() == of) != others)
-        .flat_map(|package| &package.targets)
-        .filter(|target| target.kind.contains(&TargetKind::Test))
-        .map(|target| target.name.clone())
-        .collect())
-}
-
-#[cfg(test)]
-mod self_tests {
-    use super::*;
-
-    #[test]
-    fn no_test_of_another_crate_has_the_name_of_a_lab_test() {
-        let lab = integration_tests("e2e", false).expect("metadata");
-        let others = integration_tests("e2e", true).expect("metadata");
-        assert!(lab.contains("lab") && others.contains("cel_rules"));
-        let both: Vec<_> = lab.intersection(&others).collect();
-        assert!(both.is_empty(), "{both:?}: `--test` would run both");
-    }
 }

@@ -112,11 +112,11 @@ pub(crate) fn make_group(place: &Place, node: &str) -> Result<()> {
                 }
                 _ => {}
             }
-            // One group has as much of the processors as one terminal: whoever compiles at the same time would keep the whole
-            // cluster waiting.
-            for (file, most) in [("cpu.shares", "262144"), ("cpu.weight", "10000")] {
+            // By default the whole cluster gets as much CPU time as one terminal. Eight times that keeps it responsive beside
+            // a compiler, and does not starve a lab that runs at the same time.
+            for (file, weight) in [("cpu.shares", "8192"), ("cpu.weight", "800")] {
                 if path.join(file).exists() {
-                    fs::write(path.join(file), most)
+                    fs::write(path.join(file), weight)
                         .with_context(|| format!("cannot write {file}"))?;
                 }
             }

@@ -19,7 +19,7 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 /// An image to pack.
 #[derive(Debug, Clone, Default)]
 pub struct Image {
-    /// Full name with a tag: `docker.io/getvpn/keyserver:0.1.0`.
+    /// Full name with a tag: `docker.io/getvpn/keyserver:0.2.0`.
     pub reference: String,
     /// Files of its only layer.
     pub files: Tree,

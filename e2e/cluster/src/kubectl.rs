@@ -6,11 +6,19 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::place::Place;
-use crate::programs;
+use crate::shape::Shape;
+
+/// Returns the directory with the programs of the cluster at `place`, or of a default one if none runs.
+pub(crate) fn directory(place: &Place) -> Result<PathBuf> {
+    Shape::read(place)?
+        .unwrap_or_default()
+        .versions
+        .directory(place)
+}
 
 /// The kubectl of the cluster's own version, in the cache.
 pub fn program(place: &Place) -> Result<PathBuf> {
-    Ok(programs::directory(place)?.join("kubectl"))
+    Ok(directory(place)?.join("kubectl"))
 }
 
 /// A command that asks the cluster at `place`: add its arguments.
@@ -20,7 +28,7 @@ pub fn kubectl(place: &Place) -> Result<Command> {
     Ok(command)
 }
 
-/// The helm that is built with the cluster's programs, in the cache.
+/// The helm that comes with the cluster's programs, in the cache.
 pub fn helm(place: &Place) -> Result<PathBuf> {
-    Ok(programs::directory(place)?.join("helm"))
+    Ok(directory(place)?.join("helm"))
 }

@@ -1,6 +1,6 @@
 //! A real Kubernetes on one machine, in namespaces of its own.
 //!
-//! Kubernetes' own programs, built from their Go modules, with etcd, containerd, runc and the network
+//! Kubernetes' own programs, with etcd, containerd, runc and the network
 //! plugins of Debian. The control plane and every node are *machines*: mount, process, network and
 //! host name namespaces whose first process keeps them. Outside there are only one directory of state,
 //! one of built programs, control groups and a port on the loopback address. A system containerd,
@@ -11,6 +11,7 @@ mod component;
 /// Values of the chart for a cluster of this crate, as one `--set` of helm takes them.
 pub const CHART_VALUES: &str = "global.imagesOnNodes=true,nodeAgent.enabled=true,nodeAgent.networkConfigurations=/var/lib/cni/net.d,nodeAgent.networkPlugins=/var/lib/cni/bin";
 
+pub mod conda;
 mod control;
 pub mod down;
 pub mod files;
@@ -26,9 +27,10 @@ pub mod names;
 pub mod network;
 mod node;
 pub mod place;
-mod programs;
+pub mod programs;
 pub mod record;
 pub mod shape;
+mod source_build;
 mod standard_images;
 pub mod status;
 pub mod tar;

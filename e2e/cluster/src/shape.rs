@@ -1,7 +1,5 @@
 //! What a cluster consists of: remembered in its state directory, so that every command agrees.
 
-use std::path::PathBuf;
-
 use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +7,7 @@ use crate::component::Component;
 use crate::like::Like;
 use crate::network::{Node, PodNetwork};
 use crate::place::Place;
-use crate::programs;
+use crate::programs::Versions;
 use crate::{control, node};
 
 /// What a cluster is like.
@@ -23,6 +21,8 @@ pub struct Shape {
     /// What else makes it different.
     #[serde(default)]
     pub like: Like,
+    #[serde(default)]
+    pub versions: Versions,
 }
 
 impl Shape {
@@ -46,7 +46,7 @@ impl Shape {
 
     /// Every program, in the order in which they start.
     pub(crate) fn components(self, place: &Place) -> Result<Vec<Component>> {
-        let programs: PathBuf = programs::directory(place)?;
+        let programs = self.versions.directory(place)?;
         let mut all = control::components(place, &programs, self.pods, self.like);
         for one in self.nodes() {
             all.extend(node::components(place, &programs, &one));

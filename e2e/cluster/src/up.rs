@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::files;
-use crate::kubectl::kubectl;
+use crate::kubectl::{self, kubectl};
 use crate::like::Like;
 use crate::lock::Lock;
 use crate::machine::{Machine, spawn};
 use crate::network::{PodNetwork, connect_control, connect_node, unplug_node, write_resolver};
 use crate::place::Place;
+use crate::programs::Versions;
 use crate::record::{Process, Records};
 use crate::shape::Shape;
 use crate::{
-    certificates, control, down, forward, host, load, names, node, programs, standard_images,
-    volumes,
+    certificates, control, down, forward, host, load, names, node, standard_images, volumes,
 };
 use processes::{run, run_with_input, tail_of};
 
@@ -36,6 +36,8 @@ pub struct UpOptions {
     pub pods: Option<PodNetwork>,
     /// What else makes it different; as the cluster that runs, unless something is asked for.
     pub like: Option<Like>,
+    /// Versions of a new cluster. One that runs keeps its own.
+    pub versions: Versions,
     /// A program and arguments that, with `forward` or `volumes` added, call [`forward::serve`] or
     /// [`volumes::serve`] for the place in their environment.
     pub helper: Vec<PathBuf>,
@@ -48,7 +50,7 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
     if !(1..=9).contains(&options.nodes) {
         bail!("{} nodes: from 1 to 9 are possible", options.nodes);
     }
-    let programs = programs::build(place)?;
+    options.versions.install(place)?;
     let pause = standard_images::pause_program(place)?;
 
     let mut lock = own_directory(place)?;
@@ -57,6 +59,7 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
         port: place.port,
         pods: options.pods.unwrap_or_default(),
         like: options.like.unwrap_or_default(),
+        versions: options.versions,
     };
     if let Some(old) = Shape::read(place)? {
         let records = Records::read(&place.state)?;
@@ -76,7 +79,10 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
             if options.like.is_some_and(|like| like != old.like) {
                 return refuse(format!("of the kind `{}`", old.like.name()));
             }
-            (shape.pods, shape.like) = (old.pods, old.like);
+            if options.versions == Versions::Oldest && old.versions != Versions::Oldest {
+                return refuse("of a newer version".to_owned());
+            }
+            (shape.pods, shape.like, shape.versions) = (old.pods, old.like, old.versions);
         } else {
             println!("an earlier cluster has ended: removing what it left");
             down::remove(place)?;
@@ -94,7 +100,7 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
     for name in shape.machines() {
         programs_of(place, &mut records, shape, &name, start)?;
     }
-    let images = standard_images::pack(place, &pause, &programs.join("coredns"))?;
+    let images = standard_images::pack(place, &pause, &kubectl::directory(place)?.join("coredns"))?;
     for image in images {
         load::load(place, &image)?;
     }
@@ -113,9 +119,9 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
     Ok(())
 }
 
-/// Builds everything that is built once.
-pub fn build(place: &Place) -> Result<()> {
-    programs::build(place)?;
+/// Downloads or builds everything that is cached.
+pub fn build(place: &Place, versions: Versions) -> Result<()> {
+    versions.install(place)?;
     standard_images::pause_program(place)?;
     Ok(())
 }
@@ -168,7 +174,7 @@ fn machines(place: &Place, records: &mut Records, shape: Shape) -> Result<()> {
 
 fn machine(place: &Place, records: &mut Records, name: &str) -> Result<Machine> {
     let pause = standard_images::pause_program(place)?;
-    let programs = programs::build(place)?;
+    let programs = kubectl::directory(place)?;
     let visible = [&place.state, pause.parent().unwrap_or(&pause), &programs];
     let machine = Machine::start(place, records, name, &pause, &visible)?;
     names::give(place, &machine)?;

@@ -8,8 +8,9 @@ use serde_json::Value;
 use crate::render::{EVERYTHING, Helm, parse, root};
 
 #[test]
+#[ignore = "needs helm"]
 fn rendering_twice_gives_the_same_octets() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     for chart in ["getvpn", "getvpn-crds"] {
         let values = if chart == "getvpn" { EVERYTHING } else { &[] };
         assert_eq!(helm.text(chart, values), helm.text(chart, values));
@@ -17,8 +18,9 @@ fn rendering_twice_gives_the_same_octets() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn both_charts_are_free_of_findings() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     for chart in ["charts/getvpn", "charts/getvpn-crds"] {
         let output = helm.run(&["lint", "--strict", chart]);
         let said = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -64,8 +66,9 @@ fn no_template_looks_something_up_invents_something_or_is_a_hook_unless_it_is_a_
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn no_object_has_an_empty_list_map_or_null_that_the_api_server_would_drop() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     for object in helm.objects("getvpn", EVERYTHING) {
         let name = format!("{} {}", object["kind"], object["metadata"]["name"]);
         full(&object, &name);
@@ -100,8 +103,9 @@ fn full(value: &Value, path: &str) {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn the_definitions_are_those_of_the_crates_in_both_charts_and_outlive_them() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let mut wanted: Vec<Value> = fs::read_dir(root().join("crds/generated"))
         .expect("definitions")
         .map(|entry| fs::read_to_string(entry.expect("a file").path()).expect("text"))

@@ -9,7 +9,6 @@ use e2e_exposition as exposition;
 use serde_json::Value;
 
 use crate::render::{EVERYTHING, Helm, object, root};
-use crate::tools;
 
 const MONITORING: &str = "charts/getvpn/monitoring";
 
@@ -138,8 +137,9 @@ fn every_alert_says_what_whom_and_what_to_do() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn the_rules_in_the_cluster_are_those_of_the_file_with_their_runbooks() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     for (base, expected) in [
         ("", "docs/how-to/runbooks"),
         (
@@ -159,8 +159,9 @@ fn the_rules_in_the_cluster_are_those_of_the_file_with_their_runbooks() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn monitors_and_config_maps_carry_what_finds_them() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let mut values = EVERYTHING.to_vec();
     values.extend([
         "metrics.podMonitor.labels.release=mine",
@@ -242,10 +243,8 @@ fn below<'a>(schema: &'a Value, step: &Value) -> &'a Value {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn readers_of_the_classic_format_understand_every_program() {
-    if !tools::installed(&["promtool"]) {
-        return;
-    }
     for (program, text) in exposition::classic().expect("written") {
         let mut promtool = Command::new("promtool")
             .args(["check", "metrics"])
@@ -263,6 +262,7 @@ fn readers_of_the_classic_format_understand_every_program() {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn every_alert_fires_when_it_should_and_not_otherwise() {
     let directory = root().join(MONITORING);
     let alerts = alerts();
@@ -271,9 +271,6 @@ fn every_alert_fires_when_it_should_and_not_otherwise() {
         let name = rule["alert"].as_str().expect("a name");
         let tested = text.contains(&format!("alertname: {name}\n"));
         assert!(tested, "{name} has no test in alerts.test.yaml");
-    }
-    if !tools::installed(&["promtool"]) {
-        return;
     }
     let output = Command::new("promtool")
         .current_dir(directory)

@@ -19,8 +19,9 @@ fn arguments(objects: &[Value]) -> Arguments {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn the_operator_understands_the_arguments_that_the_values_turn_into() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects(
         "getvpn",
         &[
@@ -66,8 +67,9 @@ fn the_operator_understands_the_arguments_that_the_values_turn_into() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn by_default_the_images_are_those_the_operator_itself_would_choose() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
     let given = arguments(&objects);
     assert_eq!(given.image_pull_policy, "Never", "they are on the nodes");
@@ -89,8 +91,9 @@ fn by_default_the_images_are_those_the_operator_itself_would_choose() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn a_collector_of_traces_is_named_in_the_environment_after_what_it_refers_to() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let names = |objects: &[Value]| -> Vec<String> {
         let environment = &pod(objects)["spec"]["containers"][0]["env"];
         let variables = environment.as_array().expect("variables").iter();
@@ -130,8 +133,9 @@ fn a_collector_of_traces_is_named_in_the_environment_after_what_it_refers_to() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn two_pods_are_spread_and_keep_the_rules_of_the_restricted_level() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
     let deployment = object(&objects, "Deployment", "getvpn-operator");
     assert_eq!(deployment["spec"]["replicas"], 2);
@@ -178,8 +182,9 @@ fn two_pods_are_spread_and_keep_the_rules_of_the_restricted_level() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn probes_and_services_name_ports_that_the_container_has() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects("getvpn", &["metrics.serviceMonitor.enabled=true"]);
     let container = &pod(&objects)["spec"]["containers"][0];
     let has = |name: &Value| {
@@ -206,8 +211,9 @@ fn probes_and_services_name_ports_that_the_container_has() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn the_network_policy_opens_the_ports_the_operator_listens_on_and_nothing_else() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     assert!(of_kind(&helm.objects("getvpn", &[]), "NetworkPolicy").is_empty());
     let objects = helm.objects(
         "getvpn",
@@ -233,8 +239,9 @@ fn the_network_policy_opens_the_ports_the_operator_listens_on_and_nothing_else()
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn labels_annotations_and_objects_of_the_user_are_added() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects(
         "getvpn",
         &[

@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+use e2e_cluster::kubectl;
+use e2e_cluster::place::Place;
 use serde_json::Value;
 
 pub(crate) fn root() -> PathBuf {
@@ -23,22 +25,11 @@ pub(crate) const EVERYTHING: &[&str] = &[
 pub(crate) struct Helm(PathBuf);
 
 impl Helm {
-    /// The one `GETVPN_HELM` names, or the one on the path; `None`, said aloud, when there is none.
-    pub(crate) fn find() -> Option<Self> {
-        let named = std::env::var_os("GETVPN_HELM");
-        let program = named
-            .clone()
-            .map_or_else(|| PathBuf::from("helm"), PathBuf::from);
-        let works = Command::new(&program)
-            .arg("version")
-            .output()
-            .is_ok_and(|output| output.status.success());
-        if works {
-            return Some(Self(program));
-        }
-        assert!(named.is_none(), "GETVPN_HELM: {program:?} does not start");
-        println!("skipped: no Helm on this machine; `cargo xtask cluster build` builds it");
-        None
+    /// Returns the Helm of the test cluster, which `cargo xtask cluster build` installs, or else the one on the PATH.
+    pub(crate) fn find() -> Self {
+        let cached = Place::from_environment().and_then(|place| kubectl::helm(&place));
+        let cached = cached.ok().filter(|program| program.is_file());
+        Self(cached.unwrap_or_else(|| PathBuf::from("helm")))
     }
 
     /// Runs it in the repository.
@@ -74,7 +65,7 @@ impl Helm {
     }
 
     fn template(&self, chart: &str, values: &[&str]) -> Output {
-        let chart = format!("charts/{chart}");
+        let chart = Path::new("charts").join(chart).display().to_string();
         let mut arguments = vec!["template", "getvpn", &chart, "--namespace", "getvpn-system"];
         arguments.extend(["--set", "global.imagesOnNodes=true"]);
         for value in values {

@@ -24,8 +24,9 @@ fn wanted(scopes: &[Scope]) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn for_all_namespaces_the_operator_has_one_cluster_role_and_a_role_in_its_own_namespace() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
     let everywhere = object(&objects, "ClusterRole", "getvpn-operator");
     assert_eq!(
@@ -39,8 +40,9 @@ fn for_all_namespaces_the_operator_has_one_cluster_role_and_a_role_in_its_own_na
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn for_some_namespaces_the_operator_can_read_nothing_elsewhere_but_groups() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects("getvpn", &["watchNamespaces={blue,green}"]);
     let everywhere = object(&objects, "ClusterRole", "getvpn-operator");
     assert_eq!(rules(everywhere), wanted(&[Scope::Cluster]));
@@ -73,8 +75,9 @@ fn for_some_namespaces_the_operator_can_read_nothing_elsewhere_but_groups() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn every_role_of_the_operator_is_bound_to_its_account_and_to_nobody_else() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects(
         "getvpn",
         &["watchNamespaces={blue}", "serviceAccount.name=other"],
@@ -107,8 +110,9 @@ fn every_role_of_the_operator_is_bound_to_its_account_and_to_nobody_else() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn people_may_change_what_they_want_but_neither_a_status_nor_a_secret() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
     for (name, verbs, aggregates) in [
         (

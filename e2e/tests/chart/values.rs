@@ -7,8 +7,9 @@ use serde_json::Value;
 use crate::render::{Helm, root};
 
 #[test]
+#[ignore = "needs helm"]
 fn a_wrong_value_is_refused_by_its_path() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     for (value, named) in [
         ("replicas=3", "'replicas' not allowed"),
         ("operator.replcas=3", "at '/operator'"),
@@ -72,8 +73,9 @@ fn a_wrong_value_is_refused_by_its_path() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn a_new_installation_says_where_its_images_are_and_an_upgrade_goes_on_without() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let nowhere = "global.imagesOnNodes=false";
     let said = helm.refusal("getvpn", &[nowhere]);
     assert!(
@@ -104,8 +106,9 @@ fn a_new_installation_says_where_its_images_are_and_an_upgrade_goes_on_without()
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn what_a_parent_chart_puts_in_is_accepted() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     for chart in ["getvpn", "getvpn-crds"] {
         let values = ["global.something.of.others=1", "enabled=true"];
         assert!(!helm.objects(chart, &values).is_empty());

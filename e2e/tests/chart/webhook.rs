@@ -40,8 +40,9 @@ fn namespace(name: &str) -> [(&str, &str); 2] {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn the_webhook_sees_pods_of_namespaces_that_ask_and_never_those_of_the_cluster_or_its_own() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
     let configuration = object(
         &objects,
@@ -87,8 +88,9 @@ fn the_webhook_sees_pods_of_namespaces_that_ask_and_never_those_of_the_cluster_o
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn the_webhook_names_the_service_of_the_operator_and_leaves_the_authority_to_it() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects("getvpn", &["ports.webhook=9443"]);
     let configuration = object(
         &objects,
@@ -126,8 +128,9 @@ fn the_webhook_names_the_service_of_the_operator_and_leaves_the_authority_to_it(
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn a_limit_to_some_namespaces_limits_the_webhook_too() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects("getvpn", &["watchNamespaces={blue}"]);
     let configuration = object(
         &objects,
@@ -152,8 +155,9 @@ fn a_limit_to_some_namespaces_limits_the_webhook_too() {
 }
 
 #[test]
+#[ignore = "needs helm"]
 fn without_the_webhook_nothing_is_registered_and_the_operator_does_not_serve_it() {
-    let Some(helm) = Helm::find() else { return };
+    let helm = Helm::find();
     let objects = helm.objects("getvpn", &["injection.mode=Manual"]);
     assert!(of_kind(&objects, "MutatingWebhookConfiguration").is_empty());
     let deployment = object(&objects, "Deployment", "getvpn-operator");

@@ -111,7 +111,7 @@ fn secrets(space: &Namespace<'_>) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn the_plugin_shows_and_changes_a_group_and_its_dump_holds_no_secret() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-command-line").expect("a namespace");
@@ -251,7 +251,7 @@ fn the_plugin_shows_and_changes_a_group_and_its_dump_holds_no_secret() {
 /// What stays when a group is deleted and made again, or its key servers lose all volumes: the pods, which must drop the old
 /// keys and find the new ones.
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothing_in_clear() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-remade").expect("a namespace");
@@ -399,7 +399,7 @@ impl Drop for Ending<'_> {
 
 /// Every replica of the operator enrols; none may do it with what the group had before.
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn a_group_that_is_made_again_is_joined_whichever_operator_answers() {
     let cluster = Cluster::running().expect("a cluster");
     for round in 1..=2 {

@@ -114,18 +114,13 @@ pub(crate) fn process(cluster: &Cluster, name: &str, machine: &str) -> Process {
 
 /// What a service manager would do.
 pub(crate) fn start_what_is_missing() {
-    let status = Command::new(env!("CARGO"))
-        .args([
-            "run",
-            "--quiet",
-            "--package",
-            "xtask",
-            "--",
-            "cluster",
-            "up",
-        ])
+    // Cargo would wait for the lints that run beside the tests.
+    let running = std::env::current_exe().expect("this program");
+    let xtask = running.with_file_name("../xtask");
+    let status = Command::new(xtask)
+        .args(["cluster", "up"])
         .status()
-        .expect("cargo");
+        .expect("xtask");
     assert!(status.success());
 }
 
@@ -147,7 +142,7 @@ pub(crate) fn go_on(process: i32) {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn members_go_on_whatever_is_killed_and_everything_comes_back() {
     let cluster = Cluster::running().expect("a cluster");
     let pair = Pair::new(&cluster);

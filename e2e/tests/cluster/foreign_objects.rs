@@ -27,7 +27,7 @@ fn theirs(space: &Namespace<'_>) -> [Value; 2] {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn a_group_leaves_objects_of_others_alone_and_is_ready_once_its_names_are_free() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-foreign-objects").expect("a namespace");

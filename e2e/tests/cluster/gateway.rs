@@ -121,7 +121,7 @@ pub(crate) fn start(space: &Namespace<'_>, files: &Path) {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn a_gateway_gets_and_renews_its_certificate_by_its_own_account_and_registers_with_it() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-gateway").expect("a namespace");

@@ -39,7 +39,7 @@ fn without_times(mut pod: Value) -> Value {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn injection_is_the_same_every_time_and_leaves_other_pods_alone() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-injection").expect("a namespace");
@@ -120,7 +120,7 @@ fn injection_is_the_same_every_time_and_leaves_other_pods_alone() {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn the_webhook_answers_quickly() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-latency").expect("a namespace");
@@ -214,7 +214,7 @@ fn certificate_of_user(space: &Namespace<'_>, secret: &str) {
 
 /// Whoever certified the key servers: here it is the user.
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn only_a_pod_that_is_chosen_gets_a_certificate_and_only_for_its_own_name() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-enrolment").expect("a namespace");

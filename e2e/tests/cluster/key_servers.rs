@@ -106,7 +106,7 @@ fn volumes_that_cannot_grow(space: &Namespace<'_>) {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn key_servers_come_go_and_are_replaced_while_no_packet_is_lost_and_nobody_registers_again() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-key-servers").expect("a namespace");
@@ -202,7 +202,7 @@ fn key_servers_come_go_and_are_replaced_while_no_packet_is_lost_and_nobody_regis
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn volumes_grow_around_key_servers_that_run() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-volumes").expect("a namespace");

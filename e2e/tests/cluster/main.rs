@@ -2,6 +2,7 @@
 //! `cargo xtask cluster install`; `cargo xtask test --only cluster` does both and runs them.
 
 mod command_line;
+mod compatibility;
 mod disruption;
 mod foreign_objects;
 mod gateway;
@@ -21,7 +22,7 @@ mod routers;
 mod secrets;
 mod services;
 mod uninstallation;
+mod upgrade;
 mod used_rights;
-mod versions;
 
 use e2e::cluster::NODES;

@@ -118,7 +118,7 @@ fn look(cluster: &Cluster, addresses: &[IpAddr], enough: impl Fn(&Seen) -> bool)
 
 // GET VPN rows 180, 191, 192
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn a_clear_network_is_encrypted_batch_by_batch_and_back_without_a_lost_packet() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-migration").expect("a namespace");

@@ -12,7 +12,7 @@ const LIMIT: Duration = Duration::from_secs(400);
 const STREAM: &str = "239.1.1.1";
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn multicast_reaches_members_on_every_node_by_copies() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-multicast").expect("a namespace");

@@ -114,7 +114,7 @@ fn passing(connections: &[Connection]) -> String {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
     let matrix: Value = serde_saphyr::from_str(CASES).expect("the cases");
     let cluster = Cluster::running().expect("a cluster");

@@ -194,7 +194,7 @@ impl<'a> Site<'a> {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_their_node() {
     let cluster = Cluster::running().expect("a cluster");
     let site = Site::new(&cluster);

@@ -90,7 +90,7 @@ pub(crate) fn registered(space: &Namespace<'_>, name: &str, pods: usize) {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn pods_without_privilege_have_services_probes_metrics_and_the_plugin() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-node-members").expect("a namespace");
@@ -192,7 +192,7 @@ fn ways_around(network: &PodNetwork, [from, to]: [IpAddr; 2]) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn running_pods_join_and_leave_with_their_connections_and_raw_sockets_get_nothing_past_a_member() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-node-joining").expect("a namespace");

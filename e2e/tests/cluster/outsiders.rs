@@ -26,7 +26,7 @@ spec:
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn an_ingress_controller_that_is_named_by_labels_is_answered_wherever_it_runs() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-outsiders").expect("a namespace");

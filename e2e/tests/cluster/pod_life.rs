@@ -9,7 +9,7 @@ use crate::NODES;
 const LIMIT: Duration = Duration::from_secs(400);
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn jobs_end_init_containers_are_protected_ephemeral_ones_work_and_pods_go_quickly() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-pod-life").expect("a namespace");
@@ -144,7 +144,7 @@ spec:
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn a_pod_that_must_wait_for_key_servers_has_an_event_that_says_so_and_starts_by_itself() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-waiting").expect("a namespace");

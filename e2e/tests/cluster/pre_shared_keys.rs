@@ -88,7 +88,7 @@ fn replace_key(space: &Namespace<'_>, commands: &str) {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn pods_register_with_the_key_they_share_and_new_ones_with_the_key_that_replaced_it() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-pre-shared-keys").expect("a namespace");

@@ -5,7 +5,7 @@ use e2e::cluster::quickstart::{NAMESPACE, Quickstart};
 use testbed::progress::Progress;
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn two_applications_talk_encrypted_after_one_command_and_nothing_leaves_in_clear() {
     let cluster = Cluster::running().expect("a cluster");
     let quickstart = Quickstart::prepare(&cluster).expect("prepared");

@@ -27,7 +27,7 @@ fn may(cluster: &Cluster, user: &str, namespace: &str, verb: &str, resource: &st
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn the_operator_may_do_what_the_table_says_and_nothing_near_it() {
     let cluster = Cluster::running().expect("a cluster");
     let operator = format!("system:serviceaccount:{SYSTEM}:getvpn-operator");
@@ -78,7 +78,7 @@ fn the_operator_may_do_what_the_table_says_and_nothing_near_it() {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn the_operators_account_can_change_nothing_that_is_not_getvpns() {
     let cluster = Cluster::running().expect("a cluster");
     let operator = format!("system:serviceaccount:{SYSTEM}:getvpn-operator");
@@ -128,7 +128,7 @@ fn the_operators_account_can_change_nothing_that_is_not_getvpns() {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn a_tenant_can_neither_join_nor_read_the_group_of_another() {
     let cluster = Cluster::running().expect("a cluster");
     let blue = Namespace::new(&cluster, "e2e-blue").expect("a namespace");

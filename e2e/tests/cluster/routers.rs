@@ -1,19 +1,12 @@
 //! GDOI in a cluster, as the pages for users say: routers at its key servers, and pods at key servers that are not their operator's.
 
-#[path = "../../../gdoi/tests/all/support/peers.rs"]
-mod peers;
-
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
 use std::time::Duration;
 
 use e2e::cluster::{Cluster, ClusterWatch, Namespace, PodNetwork, ip, member_pod, pod_network};
+use e2e::gdoi_peer::{KEY, Peer};
 use e2e::traffic::{Plan, Traffic};
 use e2e_cluster::network::CONTROL;
-use processes::Daemon;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
 use crate::NODES;
 use crate::command_line::Plugin;
@@ -22,7 +15,6 @@ use crate::pre_shared_keys::blocks;
 const LIMIT: Duration = Duration::from_secs(400);
 const ROUTERS: &str = include_str!("../../../docs/how-to/routers.md");
 const THEIR_KEY_SERVERS: &str = include_str!("../../../docs/how-to/gdoi-key-servers.md");
-const KEY: &str = "a-secret-for-tests";
 const KEY_SERVERS: [&str; 3] = ["wan-ks-0", "wan-ks-1", "wan-ks-2"];
 
 fn set_keys(space: &Namespace<'_>, entries: &[&str]) {
@@ -88,76 +80,41 @@ fn wait_for_keys(space: &Namespace<'_>) {
     .expect("loaded");
 }
 
-/// Cisco's reference implementation outside of the nodes.
-struct Router {
-    _process: Daemon,
-    folder: TempDir,
-}
-
-impl Router {
-    /// `None` where there is none.
-    fn start(space: &Namespace<'_>) -> Option<Self> {
-        let peers = peers::peers()?;
-        let folder = tempfile::tempdir().expect("a directory");
-        let home = folder.path();
-        processes::run(Command::new(peers.join("build.sh")).arg(home)).expect("built");
-        let pod = space.json(&["pod", KEY_SERVERS[0]]).expect("a pod");
-        // What a load balancer would give it. Another in each run: the node remembers where the last one led.
-        let own = pod["status"]["podIP"].as_str().expect("an address");
-        let balanced = &format!("198.18.{}", own.splitn(3, '.').last().expect("IPv4"));
-        let status = json!({ "status": { "loadBalancer": { "ingress": [{ "ip": balanced }] } } });
-        let patch = [
-            "patch",
-            "service",
-            KEY_SERVERS[0],
-            "--subresource=status",
-            "-p",
-            &status.to_string(),
-        ];
-        space.kubectl(&patch).expect("an address");
-        let node = pod["status"]["hostIP"].as_str().expect("its node");
-        let outside = e2e_cluster::names::of(&space.cluster.place, "control");
-        let route = ["route", "replace", balanced, "via", node];
-        processes::run(processes::inside(&outside, "ip").args(route)).expect("a route");
-        let inside = e2e_cluster::names::of(
-            &space.cluster.place,
-            pod["spec"]["nodeName"].as_str().expect("its node"),
-        );
-        // The node would remember a first packet as one that it does not translate.
-        Cluster::wait_for("the node to know the address", LIMIT, || {
-            let rules =
-                processes::run(processes::inside(&inside, "nft").args(["list", "ruleset"]))?;
-            Ok(rules.contains(balanced).then_some(()))
-        })
-        .expect("known");
-        let text = fs::read_to_string(peers.join("config/member-1.conf")).expect("its own");
-        let text = text
-            .replace("10.99.0.11", &CONTROL.to_string())
-            .replace("10.99.0.1", balanced)
-            .replace("1234", "200");
-        fs::write(home.join("conf"), text).expect("written");
-        // It refuses files that others can read.
-        fs::set_permissions(home.join("conf"), Permissions::from_mode(0o600)).expect("ours");
-        let mut command = processes::inside(&outside, home.join("gdoid"));
-        command.args(["-n", "-d", "-p848", "-DA=99", "-ffifo", "-cconf"]);
-        let process = Daemon::start(command.current_dir(home), &home.join("log"));
-        Some(Self {
-            _process: process.expect("it starts"),
-            folder,
-        })
-    }
-
-    fn wait_for(&self, words: &str) {
-        Cluster::wait_for(words, LIMIT, || {
-            let log = fs::read(self.folder.path().join("log"))?;
-            Ok(String::from_utf8_lossy(&log).contains(words).then_some(()))
-        })
-        .expect("in the router's log");
-    }
+/// Starts the GDOI peer outside of the nodes. It reaches the first key server at a load balancer's address.
+fn start_router(space: &Namespace<'_>) -> Peer {
+    let pod = space.json(&["pod", KEY_SERVERS[0]]).expect("a pod");
+    // What a load balancer would give it. Another in each run: the node remembers where the last one led.
+    let own = pod["status"]["podIP"].as_str().expect("an address");
+    let balanced = &format!("198.18.{}", own.splitn(3, '.').last().expect("IPv4"));
+    let status = json!({ "status": { "loadBalancer": { "ingress": [{ "ip": balanced }] } } });
+    let patch = [
+        "patch",
+        "service",
+        KEY_SERVERS[0],
+        "--subresource=status",
+        "-p",
+        &status.to_string(),
+    ];
+    space.kubectl(&patch).expect("an address");
+    let node = pod["status"]["hostIP"].as_str().expect("its node");
+    let outside = e2e_cluster::names::of(&space.cluster.place, "control");
+    let route = ["route", "replace", balanced, "via", node];
+    processes::run(processes::inside(&outside, "ip").args(route)).expect("a route");
+    let inside = e2e_cluster::names::of(
+        &space.cluster.place,
+        pod["spec"]["nodeName"].as_str().expect("its node"),
+    );
+    // The node would remember a first packet as one that it does not translate.
+    Cluster::wait_for("the node to know the address", LIMIT, || {
+        let rules = processes::run(processes::inside(&inside, "nft").args(["list", "ruleset"]))?;
+        Ok(rules.contains(balanced).then_some(()))
+    })
+    .expect("known");
+    Peer::member(&outside, CONTROL, balanced, 200, KEY).expect("it starts")
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn routers_and_pods_with_external_key_servers_share_the_keys_of_a_group_through_rekeys() {
     let cluster = Cluster::running().expect("a cluster");
     let [home, away] = ["e2e-routers", "e2e-external"]
@@ -191,7 +148,7 @@ fn routers_and_pods_with_external_key_servers_share_the_keys_of_a_group_through_
         &["key", &guest.to_string(), &modern, &CONTROL.to_string()],
     );
     wait_for_keys(&home);
-    let router = Router::start(&home);
+    let router = start_router(&home);
 
     let pods = [(&home, "native"), (&away, "guest"), (&away, "modern")];
     let ends = pods.map(|(space, pod)| {
@@ -204,9 +161,7 @@ fn routers_and_pods_with_external_key_servers_share_the_keys_of_a_group_through_
     };
     let protocols = pods.map(|pod| group_of(pod).expect("a state")["protocol"].take());
     assert_eq!(protocols, ["G-IKEv2", "GDOI", "G-IKEv2"]);
-    router
-        .iter()
-        .for_each(|it| it.wait_for("DONE WITH PHASE 2"));
+    router.wait_for("registered").expect("a registration");
 
     let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
     watch.protect(ends.iter().map(|end| end.1));
@@ -230,8 +185,8 @@ fn routers_and_pods_with_external_key_servers_share_the_keys_of_a_group_through_
             Cluster::wait_for("the rekey", LIMIT, accepted).expect(pod.1);
         }
         router
-            .iter()
-            .for_each(|it| it.wait_for(&format!("SENT ACK of SEQ # {rekey}")));
+            .wait_for(&format!("acknowledged rekey {rekey}"))
+            .expect("the rekey");
     }
     // Longer than members take to change to the new key.
     let before = flows[0].sent();
@@ -247,11 +202,7 @@ fn routers_and_pods_with_external_key_servers_share_the_keys_of_a_group_through_
     assert!(seen.esp > 1500 && seen.clear == 0, "{seen:?}");
     assert_eq!(group_of(pods[1]).expect("a state")["registrations"], 1);
     let members = plugin.json(&["members", "wan"]).to_string();
-    assert_eq!(
-        members.contains(&format!("Address:{CONTROL}")),
-        router.is_some(),
-        "{members}"
-    );
+    assert!(members.contains(&format!("Address:{CONTROL}")), "{members}");
 
     Cluster::wait_for("the pod to be counted", LIMIT, || {
         let status = away.group_ready("wan", LIMIT)?;

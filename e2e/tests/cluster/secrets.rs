@@ -37,7 +37,7 @@ fn secrets(list: &[Value]) -> BTreeSet<String> {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn no_key_is_in_status_events_logs_environment_arguments_or_undocumented_secrets() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-secrets").expect("a namespace");

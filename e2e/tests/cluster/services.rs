@@ -52,7 +52,7 @@ spec:
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn requests_through_a_service_are_encrypted_while_its_endpoints_change() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-services").expect("a namespace");
@@ -205,7 +205,7 @@ spec:
 const WRITE_AND_COUNT: &str = "for i in $(seq 100); do etcdctl put entry$i $i >/dev/null || exit 1; done; etcdctl get --prefix entry --keys-only | grep -c entry";
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn a_database_behind_a_headless_name_is_probed_by_grpc_and_names_are_resolved_as_before() {
     let cluster = Cluster::running().expect("a cluster");
     let space = Namespace::new(&cluster, "e2e-database").expect("a namespace");

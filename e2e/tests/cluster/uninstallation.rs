@@ -23,7 +23,7 @@ const LIMIT: Duration = Duration::from_secs(400);
 const CLUSTER_KINDS: &str = "customresourcedefinitions,mutatingwebhookconfigurations,validatingwebhookconfigurations,\
 validatingadmissionpolicies,validatingadmissionpolicybindings,clusterroles,clusterrolebindings";
 
-pub(crate) fn charts(path: &str) -> String {
+fn charts(path: &str) -> String {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("../charts")
         .join(path)
@@ -31,7 +31,7 @@ pub(crate) fn charts(path: &str) -> String {
         .to_string()
 }
 
-pub(crate) fn helm(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
+fn helm(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
     let output = Command::new(e2e_cluster::kubectl::helm(&cluster.place)?)
         .arg("--kubeconfig")
         .arg(cluster.place.kubeconfig())
@@ -47,7 +47,7 @@ pub(crate) fn helm(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-pub(crate) fn install(cluster: &Cluster) {
+fn install(cluster: &Cluster) {
     let chart = charts("getvpn");
     let arguments = [
         "upgrade",
@@ -98,7 +98,7 @@ fn on_nodes(cluster: &Cluster) -> Vec<String> {
     found
 }
 
-pub(crate) fn remove_definitions(cluster: &Cluster) {
+fn remove_definitions(cluster: &Cluster) {
     cluster
         .kubectl(&[
             "delete",
@@ -111,7 +111,7 @@ pub(crate) fn remove_definitions(cluster: &Cluster) {
         .expect("the definitions go");
 }
 
-pub(crate) fn remove_namespace(cluster: &Cluster) {
+fn remove_namespace(cluster: &Cluster) {
     cluster
         .kubectl(&["delete", "namespace", SYSTEM, "--timeout=300s"])
         .expect("the operator's namespace goes");
@@ -128,7 +128,7 @@ fn pods_start(space: &Namespace<'_>) {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn helm_upgrades_under_traffic_without_difference_and_removal_in_order_leaves_nothing() {
     let cluster = Cluster::running().expect("a cluster");
     earlier_tests_are_gone(&cluster).expect("groups that end before the operator");

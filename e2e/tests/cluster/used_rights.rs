@@ -85,7 +85,7 @@ fn requests(cluster: &Cluster) -> Result<BTreeSet<Request>> {
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn the_operator_used_every_right_that_it_has() {
     let cluster = Cluster::running().expect("a cluster");
     let requests = requests(&cluster).expect("the API server's audit log");
@@ -157,7 +157,7 @@ fn is_refused(cluster: &Cluster, user: &str, arguments: &[&str], input: &Value, 
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn an_object_cannot_hold_up_the_deletion_of_a_group_without_the_right_to_its_finalizers() {
     const USER: &str = "e2e-no-finalizers";
     let cluster = Cluster::running().expect("a cluster");
@@ -189,7 +189,7 @@ fn an_object_cannot_hold_up_the_deletion_of_a_group_without_the_right_to_its_fin
 }
 
 #[test]
-#[ignore = "needs a cluster: cargo xtask test --only cluster"]
+#[ignore = "needs a cluster"]
 fn a_request_for_a_certificate_cannot_be_answered_without_the_right_to_its_signer() {
     const USER: &str = "e2e-no-signer";
     const REQUEST: &str = "e2e-rights";

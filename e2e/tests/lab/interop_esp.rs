@@ -1,7 +1,7 @@
 //! ESP of our packet path against tools that share no code with it: scapy opens what we seal, we open what scapy
 //! seals, and tshark, given the key, finds our ICV good.
 
-use crate::support::{filter, ip, tools, tshark};
+use crate::support::{filter, ip, tshark};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::process::Command;
 use std::sync::Arc;
@@ -174,15 +174,9 @@ fn scapy_name(algorithm: Algorithm) -> &'static str {
     }
 }
 
-fn scapy_is_installed() -> bool {
-    tools::installed(&[PYTHON, "/usr/bin/scapy"])
-}
-
 #[test]
+#[ignore = "needs python3-scapy"]
 fn scapy_opens_what_our_packet_path_seals() {
-    if !scapy_is_installed() {
-        return;
-    }
     for form @ (algorithm, family, encapsulation) in FORMS {
         let packet = inner(family, b"sealed by getvpn");
         let wire = sealed(
@@ -207,10 +201,8 @@ fn scapy_opens_what_our_packet_path_seals() {
 }
 
 #[test]
+#[ignore = "needs python3-scapy"]
 fn our_packet_path_opens_what_scapy_seals_once_and_only_unchanged() {
-    if !scapy_is_installed() {
-        return;
-    }
     for form @ (algorithm, family, encapsulation) in FORMS {
         let packet = inner(family, b"sealed by scapy");
         let outer_packet = scapy(
@@ -272,10 +264,8 @@ fn our_packet_path_opens_what_scapy_seals_once_and_only_unchanged() {
 }
 
 #[test]
+#[ignore = "needs tshark"]
 fn tshark_with_the_key_finds_our_icv_good_and_the_inner_packet_inside() {
-    if !tools::installed(&["tshark"]) {
-        return;
-    }
     for form @ (algorithm, family, encapsulation) in FORMS {
         // tshark 4.0 has no ChaCha20-Poly1305 for ESP.
         if algorithm == Algorithm::ChaCha20Poly1305 {

@@ -3,7 +3,7 @@
 //! Keys leave the protocol library in debug builds only, so in release builds these tests do not exist.
 #![cfg(debug_assertions)]
 
-use crate::support::{group, ip, tools, tshark};
+use crate::support::{group, ip, tshark};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
@@ -226,10 +226,8 @@ fn contains_all(field: &str, expected: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs tshark"]
 fn tshark_dissects_both_messages_of_ike_sa_init() {
-    if !tools::installed(&["tshark"]) {
-        return;
-    }
     let dialogue = register(KeyExchangeChoice::X25519, 65_000, &signer());
     let fields = [
         "isakmp.exchangetype",
@@ -324,10 +322,8 @@ fn is_registration(request: &[String], response: &[String]) {
 }
 
 #[test]
+#[ignore = "needs tshark"]
 fn tshark_with_the_keys_decrypts_gsa_auth_and_finds_its_icv_good() {
-    if !tools::installed(&["tshark"]) {
-        return;
-    }
     let dialogue = register(KeyExchangeChoice::X25519, 65_000, &signer());
     let mut packets = dialogue.packets;
     let mut forged = packets.last().expect("GSA_AUTH").clone();
@@ -350,10 +346,8 @@ fn tshark_with_the_keys_decrypts_gsa_auth_and_finds_its_icv_good() {
 }
 
 #[test]
+#[ignore = "needs tshark"]
 fn tshark_reassembles_and_decrypts_fragments_under_keys_with_ml_kem_in_them() {
-    if !tools::installed(&["tshark"]) {
-        return;
-    }
     let dialogue = register(KeyExchangeChoice::X25519MlKem768, 250, &signer());
     let seen = dissect(
         &dialogue.packets,
@@ -384,10 +378,8 @@ fn tshark_reassembles_and_decrypts_fragments_under_keys_with_ml_kem_in_them() {
 }
 
 #[test]
+#[ignore = "needs tshark"]
 fn tshark_with_the_group_key_decrypts_a_gsa_rekey_and_finds_its_icv_good() {
-    if !tools::installed(&["tshark"]) {
-        return;
-    }
     let from = (IpAddr::V4(SERVER_ADDRESS), 848);
     let to = (IpAddr::V4(Ipv4Addr::new(239, 192, 0, 1)), 848);
     let mut packets: Vec<_> = group::rekey(&signer(), 65_000)

@@ -4,7 +4,7 @@
 //! Keys leave the protocol library in debug builds only, so in release builds this test does not exist.
 #![cfg(debug_assertions)]
 
-use crate::support::{filter, tools};
+use crate::support::filter;
 use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Instant;
@@ -147,10 +147,8 @@ fn grant() -> Grant {
 }
 
 #[test]
+#[ignore = "needs python3-cryptography"]
 fn keys_of_an_inband_rekey_are_wrapped_with_the_key_of_the_ike_sa_and_there_is_no_auth() {
-    if !tools::installed(&[PYTHON]) {
-        return;
-    }
     let mut ends = Ends::new();
     ends.carry();
     let event = ends.member.poll_event();

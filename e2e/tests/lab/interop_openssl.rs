@@ -2,7 +2,7 @@
 //!
 //! What is signed is rebuilt here from the octets on the wire, with nothing of our own protocol library.
 
-use crate::support::{filter, group, tools};
+use crate::support::{filter, group};
 use std::fs;
 use std::process::Command;
 
@@ -147,9 +147,6 @@ fn key(algorithm: SignatureAlgorithm) -> SigningKeyMaterial {
 }
 
 fn openssl_verifies_a_rekey(algorithm: SignatureAlgorithm, name: &str) {
-    if !tools::installed(&["openssl"]) {
-        return;
-    }
     let key = key(algorithm);
     let signer = PrivateKey::from_pkcs8(&key.private_key).expect("a key that signs");
     let datagrams = group::rekey(&signer, WHOLE);
@@ -184,20 +181,20 @@ fn openssl_verifies_a_rekey(algorithm: SignatureAlgorithm, name: &str) {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn openssl_verifies_the_rsa_pss_signature_of_a_rekey() {
     openssl_verifies_a_rekey(SignatureAlgorithm::RsaPss3072, "rsassaPss");
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn openssl_verifies_the_ed25519_signature_of_a_rekey() {
     openssl_verifies_a_rekey(SignatureAlgorithm::Ed25519, "ED25519");
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn openssl_opens_an_exported_signing_key_and_finds_the_announced_public_key_in_it() {
-    if !tools::installed(&["openssl"]) {
-        return;
-    }
     for algorithm in [SignatureAlgorithm::RsaPss3072, SignatureAlgorithm::Ed25519] {
         let key = key(algorithm);
         let exported = signing_key::export(&key.private_key, PASSPHRASE).expect("an export");

@@ -1,7 +1,6 @@
 //! Both our ends against a stock strongSwan: IKE_SA_INIT and childless IKE_AUTH (RFC 6023), each way, by pre-shared
 //! key and by certificate. G-IKEv2's own exchanges begin where these end.
 
-use crate::support::{namespaces, tools};
 use std::net::{SocketAddr, UdpSocket};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
@@ -24,10 +23,6 @@ const SERVER: &str = "ks-0.keyserver.getvpn";
 const MEMBER: &str = "m-1.member.getvpn";
 const CHARON: &str = "charon.strongswan.getvpn";
 const KEY: &str = "correct horse battery staple 0001";
-
-fn available() -> bool {
-    namespaces::available() && tools::installed(&["ip", "swanctl", "/usr/sbin/charon-systemd"])
-}
 
 /// A connection of charon with us. `ours` is our identity; `local` and `remote` are what charon's ends prove with.
 fn connection(ours: &str, local: &str, remote: &str) -> String {
@@ -165,10 +160,8 @@ fn charon_is_admitted(cable: &Cable, charon: &Charon, config: responder::Config)
 }
 
 #[test]
+#[ignore = "needs root and strongSwan"]
 fn charon_authenticates_to_our_key_server_by_pre_shared_key() {
-    if !available() {
-        return;
-    }
     let cable = Cable::lay();
     let charon = charon_by_key(&cable, SERVER, KEY);
     let mut config = responder::Config::new(Identification::fqdn(SERVER));
@@ -177,10 +170,8 @@ fn charon_authenticates_to_our_key_server_by_pre_shared_key() {
 }
 
 #[test]
+#[ignore = "needs root and strongSwan"]
 fn charon_with_a_wrong_pre_shared_key_is_refused_by_our_key_server() {
-    if !available() {
-        return;
-    }
     let cable = Cable::lay();
     let charon = charon_by_key(&cable, SERVER, "another key, just as long as ours");
     let mut config = responder::Config::new(Identification::fqdn(SERVER));
@@ -192,10 +183,8 @@ fn charon_with_a_wrong_pre_shared_key_is_refused_by_our_key_server() {
 }
 
 #[test]
+#[ignore = "needs root and strongSwan"]
 fn charon_authenticates_to_our_key_server_by_certificate() {
-    if !available() {
-        return;
-    }
     for kind in [Kind::Rsa, Kind::EcdsaP256] {
         let cable = Cable::lay();
         let authority = Authority::new();
@@ -236,10 +225,8 @@ fn we_are_admitted(cable: &Cable, charon: &Charon, credentials: Credentials) {
 }
 
 #[test]
+#[ignore = "needs root and strongSwan"]
 fn our_member_authenticates_to_charon_by_pre_shared_key() {
-    if !available() {
-        return;
-    }
     let cable = Cable::lay();
     let charon = charon_by_key(&cable, MEMBER, KEY);
     we_are_admitted(
@@ -250,10 +237,8 @@ fn our_member_authenticates_to_charon_by_pre_shared_key() {
 }
 
 #[test]
+#[ignore = "needs root and strongSwan"]
 fn our_member_with_a_wrong_pre_shared_key_is_refused_by_charon() {
-    if !available() {
-        return;
-    }
     let cable = Cable::lay();
     let charon = charon_by_key(&cable, MEMBER, "another key, just as long as ours");
     let error = we_call(
@@ -269,10 +254,8 @@ fn our_member_with_a_wrong_pre_shared_key_is_refused_by_charon() {
 }
 
 #[test]
+#[ignore = "needs root and strongSwan"]
 fn our_member_authenticates_to_charon_by_certificate() {
-    if !available() {
-        return;
-    }
     for kind in [Kind::Rsa, Kind::EcdsaP256] {
         let cable = Cable::lay();
         let authority = Authority::new();

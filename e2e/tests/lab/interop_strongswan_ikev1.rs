@@ -16,9 +16,8 @@ use runtime::entropy;
 
 use crate::interop_strongswan::wait_for_log;
 use crate::support::endpoint::{run_until, unix_time};
-use crate::support::namespaces::{self, Cable, INSIDE, OURS, THEIRS};
+use crate::support::namespaces::{Cable, INSIDE, OURS, THEIRS};
 use crate::support::pki::{Authority, Kind};
-use crate::support::tools;
 
 /// What charon says of GDOI's payloads (RFC 2408 §3.14.1).
 const INVALID_PAYLOAD_TYPE: NotifyType = NotifyType(1);
@@ -50,12 +49,7 @@ struct Peer {
 }
 
 impl Peer {
-    /// `None` where it is not installed.
-    fn start(certificates: bool, translated: Option<IpAddr>) -> Option<Self> {
-        let installed = || tools::installed(&["ip", "nft", "swanctl", "/usr/sbin/charon-systemd"]);
-        if !namespaces::available() || !installed() {
-            return None;
-        }
+    fn start(certificates: bool, translated: Option<IpAddr>) -> Self {
         let cable = Cable::lay();
         translated.inspect(|end| cable.translate(*end));
         let own = if translated == Some(THEIRS) {
@@ -102,12 +96,12 @@ secrets {{
             ("private/charon.pem", key.as_bytes()),
             ("x509ca/ca.pem", trusted.as_bytes()),
         ];
-        Some(Self {
+        Self {
             charon: Charon::start(cable.theirs(), &configuration, &files).expect("charon starts"),
             cable,
             certificate: certificates.then(|| authority.credentials_for_gdoi(OUR_NAME)),
             translated,
-        })
+        }
     }
 
     /// Both ends proved themselves in charon's eyes, it found the NAT where it is, and ours said later that it was there.
@@ -186,43 +180,39 @@ secrets {{
 }
 
 #[test]
+#[ignore = "needs root and strongSwan"]
 fn charon_authenticates_to_our_key_server_in_main_mode() {
     for translated in [None, Some(THEIRS)] {
-        let Some(peer) = Peer::start(false, translated) else {
-            return;
-        };
+        let peer = Peer::start(false, translated);
         let identity = peer.authenticates_to_our_key_server();
         assert_eq!(identity, Identification::address(THEIRS));
     }
 }
 
 #[test]
+#[ignore = "needs root and strongSwan"]
 fn charon_authenticates_to_our_key_server_by_certificate() {
     for translated in [None, Some(THEIRS)] {
-        let Some(peer) = Peer::start(true, translated) else {
-            return;
-        };
+        let peer = Peer::start(true, translated);
         let identity = peer.authenticates_to_our_key_server();
         assert_eq!(identity, Identification::fqdn(CHARON));
     }
 }
 
 #[test]
+#[ignore = "needs root and strongSwan"]
 fn our_member_authenticates_to_charon_in_main_mode() {
     for translated in [None, Some(OURS)] {
-        let Some(peer) = Peer::start(false, translated) else {
-            return;
-        };
+        let peer = Peer::start(false, translated);
         peer.authenticates_our_member();
     }
 }
 
 #[test]
+#[ignore = "needs root and strongSwan"]
 fn our_member_authenticates_to_charon_by_certificate() {
     for translated in [None, Some(OURS)] {
-        let Some(peer) = Peer::start(true, translated) else {
-            return;
-        };
+        let peer = Peer::start(true, translated);
         peer.authenticates_our_member();
     }
 }

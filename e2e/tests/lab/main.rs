@@ -1,10 +1,11 @@
 //! Groups of real processes in network namespaces, and our wire formats in the hands of other people's tools.
 
 mod alone;
+mod compatibility;
 mod early;
+mod gdoi_imported;
+mod gdoi_routers;
 mod interop_esp;
-mod interop_gdoid;
-mod interop_gdoid_routers;
 mod interop_ike_tshark;
 mod interop_inband_rekey;
 mod interop_openssl;
@@ -33,5 +34,7 @@ mod netns_standstill;
 mod netns_surroundings;
 mod netns_volume;
 mod netns_wire;
+mod stored_data;
+mod without_root;
 
 mod support;

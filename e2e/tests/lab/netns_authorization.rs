@@ -10,8 +10,8 @@ use anyhow::{Result, bail};
 use crds::admin::client::{Client, ClientError};
 use crds::admin::error::ErrorCode;
 use crds::admin::request::{RekeyRequest, SigningKeyExportRequest};
+use e2e::rig::Rig;
 use e2e::rig::resources::text_of;
-use e2e::rig::{Rig, root};
 use keyserver::raft::transport::{CallError, Peers};
 use keyserver::storage::{SealingKey, Store};
 use rcgen::{CertificateParams, Issuer, KeyPair, date_time_ymd};
@@ -304,10 +304,8 @@ impl Stage {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn everybody_may_do_at_key_servers_what_the_threat_model_says_and_nothing_else() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up_text(&text_of("certificates.yaml"), "matrix", Some(3)).expect("lab");
     rig.evict("m-1").expect("evicted");
     let home = tempfile::tempdir().expect("a directory");

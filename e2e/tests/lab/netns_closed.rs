@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
+use e2e::rig::Rig;
 use e2e::rig::resources::{encrypt_everything, with_members};
-use e2e::rig::{Rig, root};
 use e2e::wire::Seen;
 use testbed::namespace;
 
@@ -78,10 +78,8 @@ fn list_and_tail(rig: &Rig, member: &str) -> (bool, bool) {
 
 // GET VPN rows 36, 158, 161, 163, 164, 167, 172
 #[test]
+#[ignore = "needs root"]
 fn only_freed_flows_leave_a_closed_member_and_only_open_members_leak() {
-    if !root() {
-        return;
-    }
     let closed = "  failClosed:\n    presets: []\n    allowClear:\n    - { name: discard, protocol: UDP, destinationPorts: [\"9\"] }\n    - { name: ssh, protocol: TCP, destinationPorts: [\"22\"] }\n";
     let members = [
         ("closed", 2, closed),
@@ -142,10 +140,8 @@ fn assert_nothing_leaves(rig: &Rig) {
 
 // GET VPN rows 115, 160, 166, 176
 #[test]
+#[ignore = "needs root"]
 fn with_everything_encrypted_and_an_empty_list_a_member_lets_nothing_go_and_still_registers() {
-    if !root() {
-        return;
-    }
     let empty = "  failClosed: { presets: [], allowClear: [] }\n";
     let text = with_members(&encrypt_everything(), &[("branch", 2, empty)]);
     let mut rig =

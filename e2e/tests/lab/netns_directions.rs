@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use e2e::rig::Rig;
 use e2e::rig::resources::{encrypt_everything, text_of, with_members};
-use e2e::rig::{Rig, root};
 use e2e::wire::Seen;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -47,10 +47,8 @@ fn sends_encrypted(rig: &Rig, name: &str) -> bool {
 
 // GET VPN rows 181, 188, 189
 #[test]
+#[ignore = "needs root"]
 fn in_a_group_that_only_receives_all_send_clear_and_accept_encrypted() {
-    if !root() {
-        return;
-    }
     let text = with_members(
         &receive_only(),
         &[
@@ -95,10 +93,8 @@ fn in_a_group_that_only_receives_all_send_clear_and_accept_encrypted() {
 
 // GET VPN row 190
 #[test]
+#[ignore = "needs root"]
 fn members_added_as_passive_to_a_group_that_only_receives_make_it_passive_altogether() {
-    if !root() {
-        return;
-    }
     let text = with_members(
         &receive_only(),
         &[("first", 2, ""), ("rest", 2, "  direction: InboundOnly\n")],
@@ -117,10 +113,8 @@ fn members_added_as_passive_to_a_group_that_only_receives_make_it_passive_altoge
 
 // GET VPN rows 182, 183, 185-187, 191
 #[test]
+#[ignore = "needs root"]
 fn a_member_that_only_accepts_and_one_that_may_accept_clear_understand_each_other() {
-    if !root() {
-        return;
-    }
     let text = with_members(
         &text_of("quickstart.yaml"),
         &[
@@ -155,10 +149,8 @@ fn sent_with_keys(rig: &Rig, name: &str) -> u64 {
 
 // GET VPN rows 102, 104, 106, 112
 #[test]
+#[ignore = "needs root"]
 fn a_flow_of_the_members_own_list_is_clear_before_the_groups_rule_is_asked() {
-    if !root() {
-        return;
-    }
     let bypass = "  bypass: [{ name: icmp, protocol: ICMP, destination: 10.1.0.0/16 }]\n";
     let text = with_members(&encrypt_everything(), &[("branch", 2, bypass)]);
     let rig = Rig::up_text(&text, "bypass", None).expect("lab");

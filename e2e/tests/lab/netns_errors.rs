@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use testbed::provision::certificates::{Authority, Subject};
 
 use super::support::programs::{program, run};
@@ -30,10 +30,8 @@ fn assert_says((code, text): &(i32, String), expected_code: i32, words: &[&str])
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_wrong_file_is_refused_with_line_field_and_remedy() {
-    if !root() {
-        return;
-    }
     let good = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
     assert_says(&lab_up("kind: [\n"), 2, &["group.yaml"]);
     let cipher = good.replace("AES256GCM", "AES256CBC");
@@ -53,10 +51,8 @@ fn a_wrong_file_is_refused_with_line_field_and_remedy() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_a_tun_device_the_lab_says_so_in_one_line() {
-    if !root() {
-        return;
-    }
     let script = format!(
         "mount -t tmpfs none /dev/net && exec {} lab up --name notun -f {}",
         program("kubectl-getvpn").display(),
@@ -68,10 +64,8 @@ fn without_a_tun_device_the_lab_says_so_in_one_line() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_key_server_refuses_what_is_not_its_own() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "ownership", Some(2)).expect("lab");
     let node = rig.lab.node("ks-2").expect("node").clone();
     let start = || {
@@ -158,10 +152,8 @@ fn restart_until_it_says(rig: &mut Rig, name: &str, word: &str) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_with_the_wrong_key_or_group_says_why_and_leaks_nothing() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "wrongkey", Some(2)).expect("lab");
     let watch = rig.watch().expect("capture");
     let node = rig.lab.node("m-1").expect("node").clone();
@@ -218,10 +210,8 @@ fn restore_certificate(rig: &mut Rig, directory: &Path, kept: [Vec<u8>; 2]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_certificate_of_a_foreign_authority_is_refused() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("certificates.yaml"), "foreign", Some(2)).expect("lab");
     let node = rig.lab.node("m-1").expect("node").clone();
     let directory = node.configuration.parent().expect("directory").to_owned();
@@ -232,10 +222,8 @@ fn a_certificate_of_a_foreign_authority_is_refused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_certificate_that_is_over_is_refused_and_the_key_server_says_since_when() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("certificates.yaml"), "expired", Some(2)).expect("lab");
     let authority = Authority::new("trusted as well").expect("authority");
     let key_servers: Vec<_> = ["ks-0", "ks-1", "ks-2"]

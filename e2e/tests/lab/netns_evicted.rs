@@ -5,16 +5,14 @@ use std::process::Command;
 
 use crds::key_server_config::KeyServerConfig;
 use e2e::rig::resources::text_of;
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 
 use super::support::eviction::{LIMIT, assert_cut_off};
 use super::support::programs::{program, run};
 
 #[test]
+#[ignore = "needs root"]
 fn an_evicted_member_is_not_ready_while_it_still_has_keys() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("quickstart.yaml"), "evicted", Some(2)).expect("lab");
     let node = rig.lab.node("m-1").expect("node").clone();
     let program = node.program.display().to_string();
@@ -44,10 +42,8 @@ fn an_evicted_member_is_not_ready_while_it_still_has_keys() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_key_server_on_all_addresses_evicts_and_the_command_reports_who_confirmed() {
-    if !root() {
-        return;
-    }
     let alone = text_of("quickstart.yaml").replace("replicas: 3", "replicas: 1");
     let mut rig = Rig::up_text(&alone, "wildcard", Some(3)).expect("lab");
     let path = rig.lab.node("ks-0").expect("node").configuration.clone();

@@ -4,15 +4,13 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use crds::admin::request::RekeyRequest;
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "needs root"]
 fn certificates_carry_both_ip_versions() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("certificates.yaml"), "certs", None).expect("lab");
     let watch = rig.watch().expect("capture");
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
@@ -24,10 +22,8 @@ fn certificates_carry_both_ip_versions() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn multicast_is_encrypted_once_and_rekeyed_by_one_datagram() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("multicast.yaml"), "mcast", None).expect("lab");
     let watch = rig.watch().expect("capture");
     let group = IpAddr::V4(Ipv4Addr::new(239, 1, 1, 1));
@@ -89,10 +85,8 @@ fn while_registering(log: &str) -> (f64, f64, usize) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_groups_keep_their_members_apart() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("two-groups.yaml"), "groups", None).expect("lab");
     let node = rig.lab.node("m-1").expect("a member");
     let log = std::fs::read_to_string(&node.log).expect("a log");

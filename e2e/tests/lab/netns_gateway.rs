@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use testbed::namespace;
 
 use super::support::host::{Host, at, run};
@@ -67,10 +67,8 @@ fn policy() -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_gateway_serves_guests_fragments_translated_networks_and_other_sites() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up_text(&policy(), "gateway", Some(3)).expect("lab");
     let host = host_behind(&rig, "m-1");
     let address = |name: &str| IpAddr::from(rig.lab.node(name).expect("node").addresses.ipv4);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crds::admin::request::RekeyRequest;
 use e2e::rig::resources::{encrypt_everything, text_of};
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use testbed::ping;
 use testbed::preflight;
 
@@ -22,11 +22,9 @@ fn member(name: &str, annotations: &str, more: &str) -> String {
 
 // GET VPN row 3
 #[test]
+#[ignore = "needs root"]
 fn members_outside_register_and_are_rekeyed_where_the_key_server_is_behind_a_gateway_that_encrypts_everything()
  {
-    if !root() {
-        return;
-    }
     let everything = encrypt_everything().replace("replicas: 3", "replicas: 1");
     let (group, _) = everything
         .rsplit_once("---\n")
@@ -56,10 +54,8 @@ fn members_outside_register_and_are_rekeyed_where_the_key_server_is_behind_a_gat
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hosts_of_sites_talk_through_their_gateways_and_through_the_second_one_when_the_first_is_lost() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("sites.yaml"), "sites", None).expect("lab");
     let pairs = ping::all_pairs(&rig.lab);
     assert_eq!(pairs.len(), 56);
@@ -107,10 +103,8 @@ fn plugin(arguments: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_running_lab_takes_changed_resources_and_an_evicted_member_back() {
-    if !root() {
-        return;
-    }
     let text = text_of("quickstart.yaml").replace("members: \"4\"", "members: \"2\"");
     let rig = Rig::up_text(&text, "changes", None).expect("lab");
     assert_eq!(plugin(&["lab", "evict", "m-2"]).0, Some(0));

@@ -1,24 +1,19 @@
-//! Members that get their keys by GDOI: from our key servers, and from that of Cisco's reference implementation.
+//! Members that get their keys by GDOI: from our key servers, and from that of the Python implementation.
 
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
+use std::fs;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use crds::admin::request::RekeyRequest;
-use e2e::rig::{Rig, root};
+use e2e::gdoi_peer::{KEY, Peer};
+use e2e::rig::Rig;
 use e2e::traffic::Traffic;
-use processes::Daemon;
 use serde_json::{Value, json};
-use tempfile::TempDir;
 use testbed::state::Node;
 
-use crate::interop_gdoid::peers;
 use crate::support::pki::{Authority, Kind};
 
 const LIMIT: Duration = Duration::from_secs(60);
-const KEY: &str = "a-secret-for-tests";
 const MEMBERS: [&str; 2] = ["m-1", "m-2"];
 
 /// The first YAML of a page for users.
@@ -98,10 +93,8 @@ fn under_traffic(rig: &Rig, pairs: &[(&str, &str)], keys: usize, steps: impl FnO
 }
 
 #[test]
+#[ignore = "needs root"]
 fn members_of_both_protocols_follow_the_rekeys_of_our_key_servers_and_their_fail_over() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up_text(&from_page("routers.md"), "pull-own", Some(3)).expect("lab");
     for node in rig.lab.key_servers() {
         let path = node.configuration.with_file_name("psk.yaml");
@@ -131,10 +124,8 @@ fn members_of_both_protocols_follow_the_rekeys_of_our_key_servers_and_their_fail
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_registers_by_certificate_and_names_a_key_server_that_it_does_not_accept() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up_text(&from_page("routers.md"), "pull-rsa", Some(2)).expect("lab");
     let authority = Authority::new();
     let certify = |node: &Node, name: &str, change: &dyn Fn(&mut Value, Value)| {
@@ -206,68 +197,20 @@ fn a_member_registers_by_certificate_and_names_a_key_server_that_it_does_not_acc
     Rig::wait_for("the member in the list", LIMIT, listed).expect("by its name");
 }
 
-/// The reference implementation in the place of one of our key servers. It ends with the test.
-struct Gdoid {
-    _process: Daemon,
-    folder: TempDir,
-}
-
-impl Gdoid {
-    /// With all traffic in its policy, and these further changes of its configuration.
-    fn start(peers: &Path, rig: &Rig, node: &str, changes: &[(&str, &str)]) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let home = folder.path();
-        processes::run(Command::new(peers.join("build.sh")).arg(home)).expect("built");
-        let key = "openssl genrsa -traditional 2048 | openssl rsa -traditional -outform DER -out rekey.der";
-        processes::run(Command::new("sh").args(["-c", key]).current_dir(home)).expect("a key");
-        let mut text = fs::read_to_string(peers.join("config/key-server.conf")).expect("its own");
-        let addresses = ["m-1", "m-2", node].map(|node| address(rig, node));
-        let common = [
-            ("10.1.0.0", "0.0.0.0"),
-            ("10.2.0.0", "0.0.0.0"),
-            ("255.255.0.0", "0.0.0.0"),
-            ("10.99.0.11", &addresses[0]),
-            ("10.99.0.12", &addresses[1]),
-            ("10.99.0.1", &addresses[2]),
-        ];
-        for (from, to) in common.iter().chain(changes) {
-            assert!(text.contains(from), "{from} is not in the configuration");
-            text = text.replace(from, to);
-        }
-        fs::write(home.join("conf"), text).expect("written");
-        for file in ["conf", "rekey.der"] {
-            // It refuses files that others can read.
-            fs::set_permissions(home.join(file), Permissions::from_mode(0o600)).expect("ours");
-        }
-        rig.kill_key_servers().expect("killed");
-        let namespace = &rig.lab.node(node).expect("a node").namespace;
-        let mut command = processes::inside(namespace, home.join("gdoid"));
-        command.args(["-n", "-d", "-p848", "-DA=99", "-ffifo", "-cconf"]);
-        let process = Daemon::start(command.current_dir(home), &home.join("log"));
-        Self {
-            _process: process.expect("it starts"),
-            folder,
-        }
-    }
-
-    fn log(&self) -> String {
-        let log = fs::read(self.folder.path().join("log")).expect("a log");
-        String::from_utf8_lossy(&log).into_owned()
-    }
+/// Replaces our key servers with `peer.py` at the address of `node`. It sends a new TEK every three seconds.
+fn third_party_key_server(rig: &Rig, node: &str, cipher: &str) -> Peer {
+    rig.kill_key_servers().expect("killed");
+    let namespace = &rig.lab.node(node).expect("a node").namespace;
+    let arguments = ["key-server", &address(rig, node), "3", cipher];
+    Peer::start(namespace, "peer.py", &arguments).expect("it starts")
 }
 
 #[test]
-fn members_of_the_reference_key_server_exchange_traffic_through_its_multicast_rekeys() {
-    let Some(peers) = root().then(peers::peers).flatten() else {
-        return;
-    };
+#[ignore = "needs root and python3-cryptography"]
+fn members_of_a_third_party_key_server_exchange_traffic_through_its_multicast_rekeys() {
     let mut rig = Rig::up_text(&from_page("routers.md"), "pull-theirs", Some(2)).expect("lab");
-    let sooner = [
-        ("REKEY_PERIOD=           5", "REKEY_PERIOD= 3"),
-        ("KEK_REKEY_PERIOD=       13", "KEK_REKEY_PERIOD= 10"),
-    ];
     // Members ask the first key server in vain.
-    let gdoid = Gdoid::start(&peers, &rig, "ks-1", &sooner);
+    let server = third_party_key_server(&rig, "ks-1", "gcm");
     join(&mut rig, 1234);
     let next_key = || {
         let before = rig.active_spi("m-1").expect("status");
@@ -280,7 +223,7 @@ fn members_of_the_reference_key_server_exchange_traffic_through_its_multicast_re
     // It sends each rekey once, perhaps while a member was joining the multicast address.
     next_key();
     under_traffic(&rig, &[("m-1", "m-2"), ("m-2", "m-1")], 5, || {
-        // Longer than a KEK lasts. It replaces that at its very end, so members register again before.
+        // It replaces the KEK before every third TEK.
         (0..5).for_each(|_| next_key());
     });
     for member in MEMBERS {
@@ -289,21 +232,18 @@ fn members_of_the_reference_key_server_exchange_traffic_through_its_multicast_re
         let log = rig.lab.node(member).expect("a member").log_tail(1000);
         assert!(log.contains("new_rekey_sa=true"), "{log}");
     }
-    let log = gdoid.log();
+    let log = server.log();
     assert!(
-        log.contains("GOOD ACK") && !log.contains("BAD ACK"),
+        log.contains("acknowledgement: good") && !log.contains("BAD"),
         "{log}"
     );
 }
 
 #[test]
-fn nothing_leaves_of_what_the_reference_key_server_wants_protected_by_a_cipher_that_we_lack() {
-    let Some(peers) = root().then(peers::peers).flatten() else {
-        return;
-    };
+#[ignore = "needs root and python3-cryptography"]
+fn nothing_leaves_of_what_a_third_party_key_server_wants_protected_by_a_cipher_that_we_lack() {
     let mut rig = Rig::up_text(&from_page("routers.md"), "pull-cbc", Some(2)).expect("lab");
-    let cbc = ("TEK_Suite=              esp-gcm", "TEK_Suite= esp-cbc");
-    let _gdoid = Gdoid::start(&peers, &rig, "ks-0", &[cbc]);
+    let _server = third_party_key_server(&rig, "ks-0", "cbc");
     restart(&mut rig, "m-1", 1234, "failureMode: FailOpen\n", |it| {
         it["lastError"]
             .as_str()

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use e2e::rig::resources::text_of;
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use testbed::state::Node;
 
 use crate::support::pki::{Authority, Kind};
@@ -12,10 +12,8 @@ const LIMIT: Duration = Duration::from_secs(120);
 
 // GET VPN rows 45, 221
 #[test]
+#[ignore = "needs root"]
 fn members_that_name_themselves_by_subject_join_and_are_listed_by_it() {
-    if !root() {
-        return;
-    }
     let text = text_of("certificates.yaml").replacen(
         "  identity: Hostname\n",
         "  identity: DistinguishedName\n  authorization: { mode: Certificate, subjects: [\"CN=m-*,O=getvpn lab\"] }\n",
@@ -72,10 +70,8 @@ fn asks_the_others_in_vain(rig: &mut Rig, own: (&str, &str), other: (&str, &str)
 
 // GET VPN row 22
 #[test]
+#[ignore = "needs root"]
 fn a_group_by_pre_shared_key_and_one_by_certificate_admit_by_their_own_method_only() {
-    if !root() {
-        return;
-    }
     let text = format!(
         "{}---\n{}",
         text_of("quickstart.yaml"),
@@ -97,10 +93,8 @@ fn renew(node: &Node, authority: &Authority, seconds: u64) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_membership_ends_with_the_certificate_and_goes_on_with_the_next() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("certificates.yaml"), "ends", Some(3)).expect("lab");
     let authority = Authority::new();
     for node in &rig.lab.nodes {

@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
+use e2e::rig::Rig;
 use e2e::rig::resources::{encrypt_everything, with_members};
-use e2e::rig::{Rig, root};
 use serde_json::Value;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use testbed::error::LabError;
@@ -54,10 +54,8 @@ fn talk(one: &mut TcpStream, other: &mut TcpStream, words: &[u8]) {
 
 // GET VPN row 173
 #[test]
+#[ignore = "needs root"]
 fn a_session_of_an_administrator_survives_while_the_member_is_not_registered() {
-    if !root() {
-        return;
-    }
     let text = everything(
         "  failClosed: { presets: [] }\n  bypass: [{ name: ssh, protocol: TCP, sourcePorts: [\"22\"] }]\n",
     );
@@ -105,10 +103,8 @@ fn greets(from: &Socket, to: &Socket, address: Ipv4Addr, words: &[u8]) -> bool {
 
 // GET VPN rows 169, 175
 #[test]
+#[ignore = "needs root"]
 fn greetings_of_a_routing_protocol_go_on_while_the_member_is_not_registered() {
-    if !root() {
-        return;
-    }
     for (list, closed, passes) in [
         ("[{ name: ospf, protocol: OSPF }]", "presets: []", true),
         ("[{ name: gre, protocol: GRE }]", "presets: []", false),
@@ -198,10 +194,8 @@ fn move_behind(rig: &mut Rig) -> String {
 
 // GET VPN row 177
 #[test]
+#[ignore = "needs root"]
 fn a_member_behind_a_closed_one_registers_only_when_that_one_frees_keying() {
-    if !root() {
-        return;
-    }
     for (list, registers) in [
         ("[]", false),
         (

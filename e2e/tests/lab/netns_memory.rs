@@ -4,7 +4,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use crds::admin::request::RekeyRequest;
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use gikev2::Secret;
 use gikev2::exchange::authentication::Credentials;
 use gikev2::exchange::identity::IdentityPattern;
@@ -69,10 +69,8 @@ fn traffic_keys(rig: &Rig, member: &str) -> Vec<Secret> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_copy_of_a_replaced_traffic_key_is_left_in_a_member() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("quickstart.yaml"), "memory", Some(3)).expect("lab");
     assert_eq!(rig.ping_all().expect("ping"), (6, 6));
     let process = rig.lab.node("m-1").expect("node").process;

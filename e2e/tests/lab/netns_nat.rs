@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::process::Command;
 use std::time::Duration;
 
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use e2e::traffic::CANARY;
 use testbed::namespace;
 
@@ -47,10 +47,8 @@ fn wait_for_drop(rig: &Rig, counter: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn containers_behind_nat_are_encrypted_and_accept_nothing_unencrypted() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("quickstart.yaml"), "containers", Some(2)).expect("lab");
     let node = |name| rig.lab.node(name).expect("node");
     let (own, peer) = (node("m-1").addresses.ipv4, node("m-2").addresses.ipv4);
@@ -96,10 +94,8 @@ fn containers_behind_nat_are_encrypted_and_accept_nothing_unencrypted() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_whose_interface_becomes_a_bridge_port_drops_and_names_the_bridge() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("quickstart.yaml"), "bridged", Some(2)).expect("lab");
     let node = rig.lab.node("m-1").expect("node");
     let own = node.addresses.ipv4;

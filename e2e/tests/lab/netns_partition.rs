@@ -6,7 +6,7 @@ use anyhow::Context;
 use crds::admin::request::RekeyRequest;
 use crds::admin::status::{GroupStatus, ServerRole};
 use e2e::rig::resources::text_of;
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use testbed::admin::Admin;
 use testbed::network::{self, Cut};
 use testbed::node_control;
@@ -15,10 +15,8 @@ use testbed::state::Node;
 const LIMIT: Duration = Duration::from_secs(120);
 
 #[test]
+#[ignore = "needs root"]
 fn a_primary_that_is_cut_off_gives_way_and_follows_when_it_is_back() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "cutprimary", Some(2)).expect("lab");
     let registrations = rig.registrations().expect("status");
     let watch = rig.watch().expect("capture");
@@ -67,10 +65,8 @@ fn a_primary_that_is_cut_off_gives_way_and_follows_when_it_is_back() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_key_server_without_the_others_mints_nothing() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "minority", Some(2)).expect("lab");
     let (primary, before) = rig.primary().expect("primary");
     let others: Vec<String> = rig
@@ -113,10 +109,8 @@ fn a_key_server_without_the_others_mints_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn two_of_five_key_servers_give_a_member_the_old_keys_and_all_come_together_again() {
-    if !root() {
-        return;
-    }
     let text = text_of("quickstart.yaml").replace("replicas: 3", "replicas: 5");
     let mut rig = Rig::up_text(&text, "split", Some(2)).expect("lab");
     let (primary, _) = rig.primary().expect("primary");

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::process::Command;
 
+use e2e::rig::Rig;
 use e2e::rig::resources::text_of;
-use e2e::rig::{Rig, root};
 
 use super::support::host::{Host, run};
 use super::support::transfer::Transfer;
@@ -61,18 +61,15 @@ fn host_behind(rig: &mut Rig, encapsulation: &str, number: u16) -> Host {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn transfers_between_sites_go_on_when_a_link_on_their_way_shrinks_whether_or_not_a_router_says_so()
 {
-    if root() {
-        drop(transfers_in("UDP"));
-    }
+    drop(transfers_in("UDP"));
 }
 
 #[test]
+#[ignore = "needs root"]
 fn raw_esp_goes_past_the_stack_and_its_transfers_go_on_when_a_link_shrinks() {
-    if !root() {
-        return;
-    }
     let rig = transfers_in("ESP");
     let rules = rig.run("m-2", &["nft", "list", "ruleset"]).expect("rules");
     let flows = rules.lines().filter(|line| line.contains("expires"));

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crds::policy::{GroupPolicy, SecurityAssociationPolicy};
+use e2e::rig::Rig;
 use e2e::rig::resources::{text_of, with_members};
-use e2e::rig::{Rig, root};
 use testbed::admin::Admin;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -70,10 +70,8 @@ fn settle(rig: &Rig, wanted: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_flow_goes_from_clear_to_encrypted_to_another_key_and_back_without_loss() {
-    if !root() {
-        return;
-    }
     let text = with_members(&pings_only(), &[("branch", 2, "")]);
     let rig = Rig::up_text(&text, "policy", None).expect("lab");
     let registrations = rig.registrations().expect("status");

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use tempfile::TempDir;
 use testbed::admin::Admin;
 
@@ -76,10 +76,8 @@ fn assert_still_evicted(rig: &mut Rig) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn old_snapshots_of_all_key_servers_repeat_no_nonce_and_lose_no_packet() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "restore-all", Some(4)).expect("lab");
     let snapshots = snapshot(&mut rig, &KEY_SERVERS);
     let watch = rig.watch().expect("capture");
@@ -107,10 +105,8 @@ fn old_snapshots_of_all_key_servers_repeat_no_nonce_and_lose_no_packet() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_eviction_survives_old_snapshots_of_two_key_servers() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "restore-two", Some(3)).expect("lab");
     let two = ["ks-0", "ks-1"];
     let snapshots = snapshot(&mut rig, &two);
@@ -132,10 +128,8 @@ fn an_eviction_survives_old_snapshots_of_two_key_servers() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn members_register_again_after_all_volumes_were_lost_and_can_be_evicted() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "restore-none", Some(3)).expect("lab");
     let watch = rig.watch().expect("capture");
     rig.kill_key_servers().expect("killed");

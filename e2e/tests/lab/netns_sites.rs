@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use e2e::wire::Seen;
 use kubectl_getvpn::cluster::diagnosis;
 
@@ -73,10 +73,8 @@ fn host_behind(rig: &mut Rig, host: &str, members: &[&str]) {
 
 // GET VPN rows 3, 6
 #[test]
+#[ignore = "needs root"]
 fn when_one_way_into_a_site_is_cut_traffic_goes_on_by_the_other_and_nobody_registers() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "sites", Some(4)).expect("lab");
     host_behind(&mut rig, "m-4", &["m-1", "m-2"]);
     let address = |name: &str| rig.lab.node(name).expect("node").addresses.ipv4;
@@ -178,11 +176,9 @@ const ECHOES: usize = 5;
 
 // GET VPN rows 123, 231
 #[test]
+#[ignore = "needs root"]
 fn addresses_translated_before_the_member_are_named_when_no_permit_covers_them_and_encrypted_when_one_does()
  {
-    if !root() {
-        return;
-    }
     let text = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
     let (seen, status) = talk_through_translation(&text, "untranslated", false);
     assert!(!seen.iter().any(|packet| packet.esp), "{seen:?}");
@@ -234,10 +230,8 @@ fn further_cable(rig: &Rig, member: &str, name: &str, network: &str) {
 
 // GET VPN row 150
 #[test]
+#[ignore = "needs root"]
 fn both_named_interfaces_encrypt_and_a_third_one_stays_clear() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "interfaces", Some(3)).expect("lab");
     rig.kill("m-1").expect("kill");
     further_cable(&rig, "m-1", "eth1", "10.1.101");

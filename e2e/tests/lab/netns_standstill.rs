@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -95,10 +95,8 @@ impl Drop for KeyServer {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn who_registers_after_the_only_key_server_stood_still_talks_with_those_that_were_there() {
-    if !root() {
-        return;
-    }
     let text = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
     let alone = text.replace("replicas: 3", "replicas: 1");
     assert_ne!(alone, text, "the example has three key servers");

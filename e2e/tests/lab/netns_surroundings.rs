@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use testbed::node_control;
 
 /// Pings of one round, two milliseconds apart.
@@ -151,10 +151,8 @@ fn go_through(rig: &mut Rig, events: &[(&str, Event)]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn nothing_goes_in_clear_while_others_change_firewall_and_network_of_a_member() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "surroundings", Some(2)).expect("lab");
     let events: [(&str, Event); 7] = [
         ("rules reloaded", reload_rules),

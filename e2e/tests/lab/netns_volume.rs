@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 
 const LIFETIME: Duration = Duration::from_secs(600);
 /// Time enough for the volume below, and less than the lifetime.
@@ -10,10 +10,8 @@ const LIMIT: Duration = Duration::from_secs(120);
 
 // GET VPN row 129
 #[test]
+#[ignore = "needs root"]
 fn a_key_ends_by_volume_before_its_time_and_nobody_loses_a_packet() {
-    if !root() {
-        return;
-    }
     let begin = Instant::now();
     let text = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
     let limited = text.replace(

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crds::admin::request::RekeyRequest;
 use e2e::rig::resources::text_of;
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use e2e::traffic::Traffic;
 use e2e::wire::Seen;
 
@@ -32,10 +32,8 @@ fn addresses(rig: &Rig, member: bool) -> BTreeSet<IpAddr> {
 
 // GET VPN rows 1, 4, 34, 39, 65
 #[test]
+#[ignore = "needs root"]
 fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "wire", Some(5)).expect("lab");
     let term = rig.term().expect("primary");
     let recording = rig.record().expect("capture");
@@ -121,10 +119,8 @@ fn members_talk_directly_and_exchange_keys_with_key_servers_only() {
 
 // GET VPN rows 33, 78
 #[test]
+#[ignore = "needs root"]
 fn only_rekeys_and_streams_are_multicast() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("multicast.yaml"), "wiremcast", None).expect("lab");
     let recording = rig.record().expect("capture");
     rig.kill("m-3").expect("kill");
@@ -177,10 +173,8 @@ fn only_rekeys_and_streams_are_multicast() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn in_a_network_without_multicast_every_member_gets_a_copy_by_unicast() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("multicast-over-unicast.yaml"), "wirecopy", None).expect("lab");
     let recording = rig.record().expect("capture");
     let group = IpAddr::V4(Ipv4Addr::new(239, 1, 1, 1));
@@ -220,10 +214,8 @@ fn in_a_network_without_multicast_every_member_gets_a_copy_by_unicast() {
 
 // GET VPN row 35
 #[test]
+#[ignore = "needs root"]
 fn behind_a_translator_a_member_floats_to_port_4500_and_rekeys_reach_it_there() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "wirenat", Some(2)).expect("lab");
     let member = rig.lab.node("m-1").expect("node").addresses;
     let outside = "198.18.0.7";
@@ -291,10 +283,8 @@ fn behind_a_translator_a_member_floats_to_port_4500_and_rekeys_reach_it_there() 
 
 // GET VPN row 51
 #[test]
+#[ignore = "needs root"]
 fn members_begin_with_the_first_key_server_whichever_is_primary() {
-    if !root() {
-        return;
-    }
     let text = text_of("quickstart.yaml").replacen(
         "    replicas: 3\n",
         "    replicas: 3\n    priorities: [{ ordinal: 0, priority: 50 }, { ordinal: 2, priority: 100 }]\n",
@@ -323,10 +313,8 @@ fn members_begin_with_the_first_key_server_whichever_is_primary() {
 
 // GET VPN row 67
 #[test]
+#[ignore = "needs root"]
 fn in_an_idle_group_the_primary_speaks_and_the_others_only_answer() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("quickstart.yaml"), "wireidle", Some(2)).expect("lab");
     // When the machine pauses, the others miss the primary and ask each other: such seconds are no idle ones.
     Rig::wait_for("idle seconds", LIMIT, || only_the_primary_speaks(&rig))

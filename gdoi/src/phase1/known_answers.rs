@@ -1,8 +1,9 @@
-//! Keys, IVs and proofs against two sources: our own script, `tests/known_answers/derive.py`, and captures of the reference
-//! implementation, which lie beside the repository where there are any.
+//! Keys, IVs and proofs against two sources: our own script, `tests/known_answers/derive.py`, and recordings of the reference
+//! implementation in `tests/known_answers/gdoid`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::path::Path;
 use std::time::Instant;
 
 use gikev2::Secret;
@@ -20,9 +21,6 @@ use crate::registration::Registration;
 use crate::wire::{
     Cookies, ExchangeType, GroupPolicy, Header, KeyDownload, PayloadType, Phase1Offer,
 };
-
-#[path = "../../tests/all/support/peers.rs"]
-mod peers;
 
 /// Values by name, in the order of the list.
 struct Values(BTreeMap<String, Vec<Vec<u8>>>);
@@ -134,8 +132,7 @@ fn datagrams(capture: &[u8]) -> Vec<Vec<u8>> {
 
 #[test]
 fn captures_of_the_reference_implementation_are_read_and_acknowledged_as_it_does() {
-    let Some(folder) = peers::peers() else { return };
-    let folder = folder.join("known-answers");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/known_answers/gdoid");
     for name in ["gcm", "cbc"] {
         let read =
             |kind: &str| std::fs::read(folder.join(format!("{name}.{kind}"))).expect("a file");

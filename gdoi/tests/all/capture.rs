@@ -10,7 +10,7 @@ use gdoi::push::sender::{self, PushMessage};
 use gdoi::wire::{Delete, GroupPolicy, KeyDownload};
 use gikev2::wire::Spi;
 
-use crate::support::{Pair, Seeded, group, member_config, peers, server_config, shared_key};
+use crate::support::{Pair, Seeded, group, member_config, server_config, shared_key};
 
 /// Ethernet frames around datagrams, in the format of tcpdump.
 fn capture<'a>(datagrams: impl Iterator<Item = &'a Vec<u8>>) -> Vec<u8> {
@@ -63,8 +63,8 @@ fn rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "needs python3 and openssl"]
 fn everything_between_our_own_ends_agrees_with_an_independent_derivation() {
-    let Some(peers) = peers() else { return };
     // The program knows groups of primes only.
     let proposals = Proposal::ALL.into_iter();
     for proposal in proposals.filter(|it| it.group == KeyExchangeGroup::Modp2048) {
@@ -89,7 +89,10 @@ fn everything_between_our_own_ends_agrees_with_an_independent_derivation() {
             path
         };
         let output = Command::new("python3")
-            .arg(peers.join("known-answers.py"))
+            .arg(concat!(
+                env!("CARGO_MANIFEST_DIR"),
+                "/../e2e/interop/gdoi/known-answers.py"
+            ))
             .arg(file("capture.pcap", &capture))
             .arg(file("secrets", secrets.as_bytes()))
             .output()

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use gikev2::Transmit;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, setns};
+use tempfile::NamedTempFile;
 
 pub(crate) const SERVER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 1);
 pub(crate) const MEMBER: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 11);
@@ -59,25 +60,21 @@ impl Network {
         if address == SERVER { server } else { member }
     }
 
-    /// Starts a program on the host with `address`, in `folder`, with its output in `log` there.
-    pub(crate) fn start(
-        &self,
-        address: Ipv4Addr,
-        folder: &Path,
-        log: &str,
-        command: &[&str],
-    ) -> Process {
-        let output = File::create(folder.join(log)).expect("a log");
-        let errors = output.try_clone().expect("a log");
+    /// Starts a script of `e2e/interop/gdoi` on the host with `address`.
+    pub(crate) fn start(&self, address: Ipv4Addr, script: &str, arguments: &[&str]) -> Process {
+        let log = NamedTempFile::new().expect("a log");
+        let output = log.as_file().try_clone().expect("a log");
+        let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("../e2e/interop/gdoi");
         let child = Command::new("ip")
             .args(["netns", "exec", self.namespace(address)])
-            .args(command)
-            .current_dir(folder)
+            .args(["/usr/bin/python3", "-B"])
+            .arg(scripts.join(script))
+            .args(arguments)
             .stdin(Stdio::null())
-            .stdout(output)
-            .stderr(errors)
+            .stdout(output.try_clone().expect("a log"))
+            .stderr(output)
             .spawn();
-        Process(child.expect("the program starts"))
+        Process(child.expect("the program starts"), log)
     }
 
     /// The sockets of the host with `address`: port 848, and with it what comes by multicast.
@@ -109,9 +106,13 @@ impl Drop for Network {
 }
 
 /// A program that ends with it.
-pub(crate) struct Process(Child);
+pub(crate) struct Process(Child, NamedTempFile);
 
 impl Process {
+    pub(crate) fn log(&self) -> String {
+        std::fs::read_to_string(self.1.path()).expect("a log")
+    }
+
     /// Whether it ended, and then well.
     pub(crate) fn ended(&mut self) -> Option<bool> {
         let status = self.0.try_wait().expect("our own program");
@@ -125,6 +126,9 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", self.log());
+        }
         let _ = self.0.kill();
         let _ = self.0.wait();
     }

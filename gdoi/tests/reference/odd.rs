@@ -1,40 +1,35 @@
-//! A member and a key server that deviate from the reference implementation as routers may. They check every hash and signature
+//! A member and a key server that deviate as routers may. They check every hash and signature
 //! of ours, and say "good" or "BAD".
-
-use std::path::Path;
 
 use gdoi::crypto::SignatureForm;
 use gdoi::wire::{GroupPolicy, KeyDownload};
 use gikev2::wire::Spi;
 
+use crate::group;
 use crate::key_server::KeyServer;
 use crate::member::Member;
 use crate::network::{MEMBER, Network, Process, SERVER};
-use crate::{group, peers_as_root};
 
-/// Starts the program as `role`; its log is `odd.log` in `folder`.
-fn start(peers: &Path, network: &Network, folder: &Path, role: &str, odd: &[&str]) -> Process {
-    let program = peers.join("probe.py");
-    let program = program.to_str().expect("a path in text");
+/// Starts `probe.py` as `role`.
+fn start(network: &Network, role: &str, odd: &[&str]) -> Process {
     let (local, remote) = if role == "member" {
         (MEMBER, SERVER)
     } else {
         (SERVER, MEMBER)
     };
     let (own, other) = (local.to_string(), remote.to_string());
-    let command = [&["python3", program, role, &own, &other], odd].concat();
-    network.start(local, folder, "odd.log", &command)
+    network.start(local, "probe.py", &[&[role, &own, &other], odd].concat())
 }
 
-fn check(folder: &Path, odd: &[&str], ended: Option<bool>) {
-    let log = std::fs::read_to_string(folder.join("odd.log")).expect("a log");
+fn check(process: &Process, odd: &[&str], ended: Option<bool>) {
+    let log = process.log();
     let good = ended == Some(true) && log.contains("good") && !log.contains("BAD");
     assert!(good, "{odd:?}: {log}");
 }
 
 #[test]
+#[ignore = "needs root and python3-cryptography"]
 fn members_with_oddities_register_and_take_rekeys() {
-    let Some(peers) = peers_as_root() else { return };
     let oddities: [(&[&str], &[u16]); 3] = [
         (&[], &[1]),
         (
@@ -52,9 +47,8 @@ fn members_with_oddities_register_and_take_rekeys() {
     ];
     let serve = |odd: &[&str], registered: &[u16]| {
         let network = Network::new();
-        let folder = tempfile::tempdir().expect("a temporary folder");
         let mut server = KeyServer::new(network.port(SERVER), SignatureForm::default());
-        let mut member = start(&peers, &network, folder.path(), "member", odd);
+        let mut member = start(&network, "member", odd);
         server.serve("registration", |it| it.registered.len() == registered.len());
         assert_eq!(server.registered, registered);
         for sequence in [1, 2] {
@@ -75,7 +69,7 @@ fn members_with_oddities_register_and_take_rekeys() {
             ended = member.ended();
             ended.is_some()
         });
-        check(folder.path(), odd, ended);
+        check(&member, odd, ended);
     };
     std::thread::scope(|scope| {
         for (odd, registered) in oddities {
@@ -85,8 +79,8 @@ fn members_with_oddities_register_and_take_rekeys() {
 }
 
 #[test]
+#[ignore = "needs root and python3-cryptography"]
 fn key_servers_with_oddities_are_registered_with_and_their_rekeys_taken() {
-    let Some(peers) = peers_as_root() else { return };
     let oddities: [&[&str]; 4] = [
         &[],
         &[
@@ -97,16 +91,15 @@ fn key_servers_with_oddities_are_registered_with_and_their_rekeys_taken() {
     ];
     let register = |odd: &[&str]| {
         let network = Network::new();
-        let folder = tempfile::tempdir().expect("a temporary folder");
         let port = network.port(MEMBER);
-        let mut server = start(&peers, &network, folder.path(), "key-server", odd);
+        let mut server = start(&network, "key-server", odd);
         let mut member = Member::new(port);
         let mut ended = None;
         member.run("end of the key server", |_| {
             ended = server.ended();
             ended.is_some()
         });
-        check(folder.path(), odd, ended);
+        check(&server, odd, ended);
         assert_eq!(member.rekeys.len(), 6, "{odd:?}");
         let last = &member.rekeys[5].deletes;
         assert!(last.all_teks && last.no_kek, "{odd:?}");

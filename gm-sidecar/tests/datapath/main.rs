@@ -4,7 +4,6 @@
 mod capture;
 mod pair;
 mod queues;
-mod speed;
 mod traffic;
 
 use std::net::{SocketAddr, UdpSocket};
@@ -21,10 +20,9 @@ use traffic::{SECRET, datagrams, ping, ping_with_class, tcp};
 
 // GET VPN row 102
 #[test]
+#[ignore = "needs root"]
 fn all_traffic_of_both_versions_is_esp_in_udp_on_the_cable() {
-    let Some(pair) = pair(Manner::default()) else {
-        return;
-    };
+    let pair = pair(Manner::default());
     let capture = Capture::start(&pair.left);
     ping(&pair.left, pair.right.v4, 56);
     ping(&pair.right, pair.left.v6, 56);
@@ -50,13 +48,12 @@ fn all_traffic_of_both_versions_is_esp_in_udp_on_the_cable() {
 
 // GET VPN row 5
 #[test]
+#[ignore = "needs root"]
 fn raw_esp_carries_both_versions() {
-    let Some(pair) = pair(Manner {
+    let pair = pair(Manner {
         encapsulation: Encapsulation::Raw,
         ..Manner::default()
-    }) else {
-        return;
-    };
+    });
     let capture = Capture::start(&pair.left);
     ping(&pair.left, pair.right.v4, 56);
     ping(&pair.right, pair.left.v6, 56);
@@ -81,16 +78,15 @@ fn raw_esp_carries_both_versions() {
 
 // GET VPN row 7
 #[test]
+#[ignore = "needs root"]
 fn the_cable_shows_service_and_congestion_mark_of_the_inner_packet_which_arrives_with_them() {
     // Expedited forwarding, and a transport that understands congestion marks.
     const CLASS: u8 = 0xb8 | 0b10;
     for encapsulation in [Encapsulation::Udp, Encapsulation::Raw] {
-        let Some(pair) = pair(Manner {
+        let pair = pair(Manner {
             encapsulation,
             ..Manner::default()
-        }) else {
-            return;
-        };
+        });
         let capture = Capture::start(&pair.left);
         for address in [pair.right.v4, pair.right.v6] {
             ping_with_class(&pair.left, address, CLASS);
@@ -107,10 +103,9 @@ fn the_cable_shows_service_and_congestion_mark_of_the_inner_packet_which_arrives
 }
 
 #[test]
+#[ignore = "needs root"]
 fn datagrams_larger_than_the_path_arrive() {
-    let Some(pair) = pair(Manner::default()) else {
-        return;
-    };
+    let pair = pair(Manner::default());
     ping(&pair.left, pair.right.v4, 8000);
     ping(&pair.left, pair.right.v6, 8000);
     datagrams(&pair.left, &pair.right, pair.right.v4, 9000, 20);
@@ -119,13 +114,12 @@ fn datagrams_larger_than_the_path_arrive() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_captured_packet_sent_again_is_refused() {
-    let Some(pair) = pair(Manner {
+    let pair = pair(Manner {
         anti_replay: AntiReplay::COUNTER,
         ..Manner::default()
-    }) else {
-        return;
-    };
+    });
     let capture = Capture::start(&pair.left);
     datagrams(&pair.left, &pair.right, pair.right.v4, 100, 5);
     send_again(&pair, &capture.stop());
@@ -153,17 +147,16 @@ fn a_captured_packet_sent_again_is_refused() {
 
 // GET VPN row 135
 #[test]
+#[ignore = "needs root"]
 fn a_captured_packet_sent_again_after_the_window_is_dropped_and_counted() {
-    let Some(pair) = pair(Manner {
+    let pair = pair(Manner {
         // Without the bitmap, which would see the repetition.
         anti_replay: AntiReplay {
             time_window: Some(pair::LIMIT),
             sender_window: false,
         },
         ..Manner::default()
-    }) else {
-        return;
-    };
+    });
     let capture = Capture::start(&pair.left);
     datagrams(&pair.left, &pair.right, pair.right.v4, 100, 1);
     let frames = capture.stop();
@@ -195,10 +188,9 @@ fn send_again(pair: &pair::Pair, frames: &[capture::Frame]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn without_keys_nothing_leaves_and_the_drops_say_why() {
-    let Some(pair) = pair(Manner::default()) else {
-        return;
-    };
+    let pair = pair(Manner::default());
     pair.install(|plane| plane.associations.clear());
     let capture = Capture::start(&pair.left);
     pair.left.within(|| {
@@ -219,10 +211,9 @@ fn without_keys_nothing_leaves_and_the_drops_say_why() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_unknown_spi_is_reported_once_a_second_at_most() {
-    let Some(pair) = pair(Manner::default()) else {
-        return;
-    };
+    let pair = pair(Manner::default());
     let mut events = pair
         .right
         .handle
@@ -254,10 +245,9 @@ fn datagrams_unanswered(pair: &pair::Pair) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_path_that_carries_less_is_learned() {
-    let Some(pair) = pair(Manner::default()) else {
-        return;
-    };
+    let pair = pair(Manner::default());
     for end in [&pair.left, &pair.right] {
         pair::ip(&format!("-n {} link set eth0 mtu 1300", end.namespace));
     }
@@ -271,10 +261,9 @@ fn a_path_that_carries_less_is_learned() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_swap_of_the_data_plane_loses_nothing() {
-    let Some(pair) = pair(Manner::default()) else {
-        return;
-    };
+    let pair = pair(Manner::default());
     std::thread::scope(|scope| {
         let transfer = scope.spawn(|| tcp(&pair.left, &pair.right, pair.right.v4, 64 << 20));
         while !transfer.is_finished() {
@@ -292,10 +281,9 @@ fn a_swap_of_the_data_plane_loses_nothing() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_multicast_packet_is_encrypted_once_and_arrives() {
-    let Some(pair) = pair(Manner::default()) else {
-        return;
-    };
+    let pair = pair(Manner::default());
     let capture = Capture::start(&pair.left);
     traffic::multicast(&pair.left, &pair.right);
     assert_only_esp(&capture.stop(), SECRET);

@@ -74,16 +74,8 @@ impl Drop for Scene {
     }
 }
 
-/// A pair, its data plane installed at both ends; `None` without root.
-pub(crate) fn pair(manner: Manner) -> Option<Pair> {
-    if !nix::unistd::geteuid().is_root() {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "this test needs root, and must not be skipped in CI"
-        );
-        eprintln!("skipped: needs root");
-        return None;
-    }
+/// A pair, its data plane installed at both ends.
+pub(crate) fn pair(manner: Manner) -> Pair {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
     let name = |side| format!("gvd{}-{number}{side}", std::process::id());
@@ -109,7 +101,7 @@ pub(crate) fn pair(manner: Manner) -> Option<Pair> {
         });
     }
     pair.install(|_| {});
-    Some(pair)
+    pair
 }
 
 fn end(namespace: &str, own: u32, peer: u32, manner: Manner) -> End {

@@ -12,7 +12,7 @@ use super::traffic;
 const FLOWS: usize = 24;
 const DATAGRAMS: u32 = 200;
 
-fn four_queues(encapsulation: Encapsulation) -> Option<Pair> {
+fn four_queues(encapsulation: Encapsulation) -> Pair {
     pair(Manner {
         encapsulation,
         // Without a window a packet that two queues take would arrive twice.
@@ -23,11 +23,10 @@ fn four_queues(encapsulation: Encapsulation) -> Option<Pair> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn queues_share_the_flows_and_keep_each_in_order() {
     for encapsulation in [Encapsulation::Udp, Encapsulation::Raw] {
-        let Some(pair) = four_queues(encapsulation) else {
-            return;
-        };
+        let pair = four_queues(encapsulation);
         let bind = |end: &super::pair::End| {
             let socket = end.within(|| UdpSocket::bind((end.v4, 0)).expect("a socket"));
             socket.set_read_timeout(Some(LIMIT)).expect("a time-out");
@@ -73,11 +72,10 @@ fn queues_share_the_flows_and_keep_each_in_order() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn multicast_and_answers_arrive_once_with_several_queues() {
     for encapsulation in [Encapsulation::Udp, Encapsulation::Raw] {
-        let Some(pair) = four_queues(encapsulation) else {
-            return;
-        };
+        let pair = four_queues(encapsulation);
         traffic::multicast(&pair.left, &pair.right);
         wait_until("the count", || {
             pair.right.handle.counters().totals.received_packets == 1

@@ -16,10 +16,9 @@ fn rules(namespace: &Namespace, member: &Member) -> String {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_mistake_in_the_file_takes_no_drop_rules_away() {
-    let Some((namespace, member)) = scene("gvt-mistake") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-mistake");
     start_and_kill(&namespace, &member);
     let before = rules(&namespace, &member);
     assert!(before.contains("eth0"), "{before}");
@@ -39,15 +38,14 @@ fn a_mistake_in_the_file_takes_no_drop_rules_away() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_first_start_in_vain_closes_what_it_cannot_name() {
     for (name, right, wrong) in [
         ("gvt-first-name", "[eth0]", "[eth9]"),
         ("gvt-first-yaml", "[eth0]", "[eth0"),
         ("gvt-first-field", "groupID: 7", "groupId: 7"),
     ] {
-        let Some((namespace, member)) = scene_with(name, &CONFIG.replace(right, wrong)) else {
-            return;
-        };
+        let (namespace, member) = scene_with(name, &CONFIG.replace(right, wrong));
         wait_until("the scene to work", || namespace.reaches_neighbour());
         start_in_vain(&namespace, &member);
         assert!(!namespace.reaches_neighbour(), "{wrong}");
@@ -66,15 +64,14 @@ fn a_first_start_in_vain_closes_what_it_cannot_name() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn whoever_types_a_first_start_in_vain_is_not_cut_off() {
     for (name, right, wrong) in [
         ("gvt-typed-name", "[eth0]", "[eth9]"),
         ("gvt-typed-field", "groupID: 7", "groupId: 7"),
         ("gvt-typed-key", "psk.key", "none.key"),
     ] {
-        let Some((namespace, member)) = scene_with(name, &CONFIG.replace(right, wrong)) else {
-            return;
-        };
+        let (namespace, member) = scene_with(name, &CONFIG.replace(right, wrong));
         wait_until("the scene to work", || namespace.reaches_neighbour());
         let refused = member.run_at_terminal(&namespace, "run");
         assert_eq!(refused.status.code(), Some(2), "{refused:?}");
@@ -86,10 +83,9 @@ fn whoever_types_a_first_start_in_vain_is_not_cut_off() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn who_is_open_before_registration_takes_rules_away_only_once_it_runs() {
-    let Some((namespace, member)) = scene("gvt-open") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-open");
     start_and_kill(&namespace, &member);
     let list =
         "allowClear:\n- { name: neighbour-discovery-test, protocol: UDP, destinationPorts: [9] }";
@@ -112,10 +108,9 @@ fn start_and_kill(namespace: &Namespace, member: &Member) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn rules_that_somebody_flushes_are_back_before_the_next_regular_look() {
-    let Some((namespace, member)) = scene("gvt-flush") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-flush");
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     member.status(&namespace);
@@ -131,10 +126,9 @@ fn rules_that_somebody_flushes_are_back_before_the_next_regular_look() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_that_runs_is_not_cleaned_away() {
-    let Some((namespace, member)) = scene("gvt-cleanup") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-cleanup");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     let refused = member.run(&namespace, "cleanup");

@@ -4,10 +4,9 @@ use super::namespace::{Member, wait_until};
 use super::{CONFIG, scene};
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_registers_from_its_local_interface_and_waits_while_that_has_no_address() {
-    let Some((namespace, _)) = scene("gvt-local") else {
-        return;
-    };
+    let (namespace, _) = scene("gvt-local");
     let inside = |words: &str| {
         let words: Vec<&str> = words.split(' ').collect();
         assert!(namespace.succeeds(&words), "{words:?}");

@@ -1,6 +1,7 @@
 //! The real program in a network namespace of its own: firewall rules before everything, whatever happens to the process,
 //! and nothing left after clean-up. Needs root.
 
+mod check;
 #[path = "../../../runtime/tests/support/collector.rs"]
 mod collector;
 mod keeping_closed;
@@ -28,23 +29,15 @@ groups:
   authentication: { preSharedKeyFile: psk.key }
 "#;
 
-/// A namespace with a neighbour that answers pings, and a member's files; `None` without root.
-fn scene(name: &str) -> Option<(Namespace, Member)> {
+/// A namespace with a neighbour that answers pings, and a member's files.
+fn scene(name: &str) -> (Namespace, Member) {
     scene_with(name, CONFIG)
 }
 
-fn scene_with(name: &str, config: &str) -> Option<(Namespace, Member)> {
-    if !nix::unistd::geteuid().is_root() {
-        assert!(
-            std::env::var_os("CI").is_none(),
-            "this test needs root, and must not be skipped in CI"
-        );
-        eprintln!("skipped: needs root");
-        return None;
-    }
+fn scene_with(name: &str, config: &str) -> (Namespace, Member) {
     let namespace = Namespace::new(name);
     let member = Member::new(name, config);
-    Some((namespace, member))
+    (namespace, member)
 }
 
 fn drop_rules(namespace: &Namespace, member: &Member) -> bool {
@@ -52,10 +45,9 @@ fn drop_rules(namespace: &Namespace, member: &Member) -> bool {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn drop_rules_are_in_force_from_the_start_and_survive_the_process() {
-    let Some((namespace, member)) = scene("gvt-survive") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-survive");
     // The first packet may be lost while the cable comes up.
     wait_until("the scene to work", || namespace.reaches_neighbour());
     let mut process = member.start(&namespace);
@@ -84,10 +76,9 @@ fn drop_rules_are_in_force_from_the_start_and_survive_the_process() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_kernel_hands_over_no_more_of_a_flow_than_fits_one_train() {
-    let Some((namespace, member)) = scene("gvt-bursts") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-bursts");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     wait_until("reads that fit a burst", || {
@@ -100,10 +91,9 @@ fn the_kernel_hands_over_no_more_of_a_flow_than_fits_one_train() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_orderly_end_keeps_what_closes_and_removes_the_rest() {
-    let Some((namespace, member)) = scene("gvt-orderly") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-orderly");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     member.terminate(&process);
@@ -121,10 +111,9 @@ fn an_orderly_end_keeps_what_closes_and_removes_the_rest() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn removed_drop_rules_are_put_back() {
-    let Some((namespace, member)) = scene("gvt-restore") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-restore");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     assert!(namespace.succeeds(&["nft", "delete", "table", "inet", &member.table()]));
@@ -141,10 +130,9 @@ fn removed_drop_rules_are_put_back() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn removed_routing_rules_are_put_back() {
-    let Some((namespace, member)) = scene("gvt-rules") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-rules");
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     // It answers when its rules are in force.
@@ -161,10 +149,9 @@ fn removed_routing_rules_are_put_back() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_start_that_fails_says_why_and_leaves_the_drop_rules() {
-    let Some((namespace, member)) = scene("gvt-refused") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-refused");
     member.remove_key();
     let refused = member.run(&namespace, "run");
     assert_eq!(refused.status.code(), Some(2));
@@ -175,10 +162,9 @@ fn a_start_that_fails_says_why_and_leaves_the_drop_rules() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_that_is_not_ready_says_what_is_missing() {
-    let Some((namespace, member)) = scene("gvt-status") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-status");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     let text = member.status(&namespace);
@@ -190,10 +176,9 @@ fn a_member_that_is_not_ready_says_what_is_missing() {
 
 // GET VPN row 100
 #[test]
+#[ignore = "needs root"]
 fn an_interface_that_carries_no_multicast_is_named_before_there_are_keys() {
-    let Some((namespace, member)) = scene("gvt-multicast") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-multicast");
     let multicast = |switch: &str| {
         assert!(namespace.succeeds(&["ip", "link", "set", "eth0", "multicast", switch]));
     };
@@ -211,10 +196,9 @@ fn an_interface_that_carries_no_multicast_is_named_before_there_are_keys() {
 
 // GET VPN row 171
 #[test]
+#[ignore = "needs root"]
 fn what_another_tunnel_sends_is_dropped_before_registration_and_the_check_names_the_tunnel() {
-    let Some((namespace, member)) = scene("gvt-others") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-others");
     let check = || {
         let checked = member.run(&namespace, "check");
         assert!(checked.status.success(), "{checked:?}");
@@ -248,10 +232,9 @@ fn what_another_tunnel_sends_is_dropped_before_registration_and_the_check_names_
 
 // GET VPN row 168
 #[test]
+#[ignore = "needs root"]
 fn before_registration_a_packet_meets_the_local_list_and_then_that_of_what_may_be_clear() {
-    let Some((namespace, _)) = scene("gvt-order") else {
-        return;
-    };
+    let (namespace, _) = scene("gvt-order");
     let own = "  bypass: [ { name: own, protocol: UDP, destinationPorts: [10] } ]";
     let config = CONFIG.replace("destinationPorts: [9]", "destinationPorts: [\"9-10\"]");
     let member = Member::new("gvt-order", &format!("{config}{own}\n"));

@@ -285,7 +285,7 @@ impl Member {
         kill(id, Signal::SIGTERM).expect("it runs");
     }
 
-    fn command(&self, namespace: &Namespace, command: &str) -> Command {
+    pub(crate) fn command(&self, namespace: &Namespace, command: &str) -> Command {
         let mut started = namespace.command(env!("CARGO_BIN_EXE_gm-sidecar"));
         started
             .args([command, "--config"])

@@ -41,10 +41,9 @@ fn address(text: &str) -> IpAddr {
 
 // GET VPN rows 18, 98
 #[test]
+#[ignore = "needs root and tshark"]
 fn a_member_asks_for_rekeys_of_its_key_servers_and_hears_nobody_else_at_their_address() {
-    let Some((namespace, _)) = scene("gvt-source") else {
-        return;
-    };
+    let (namespace, _) = scene("gvt-source");
     assert!(namespace.succeeds(&split("ip address add fd99::2/64 dev eth0 nodad")));
     for words in [
         "ip address add 10.99.0.3/24 dev eth0",

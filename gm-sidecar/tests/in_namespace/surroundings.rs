@@ -6,10 +6,9 @@ use super::namespace::wait_until;
 use super::{drop_rules, scene};
 
 #[test]
+#[ignore = "needs root"]
 fn what_others_change_in_the_network_is_set_right() {
-    let Some((namespace, member)) = scene("gvt-news") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-news");
     let _process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     member.status(&namespace);
@@ -33,10 +32,9 @@ fn what_others_change_in_the_network_is_set_right() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_whose_device_is_deleted_ends_and_leaves_everything_closed() {
-    let Some((namespace, member)) = scene("gvt-device") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-device");
     let mut process = member.start(&namespace);
     wait_until("the member to listen", || member.socket().exists());
     member.status(&namespace);
@@ -48,10 +46,9 @@ fn a_member_whose_device_is_deleted_ends_and_leaves_everything_closed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_first_start_without_the_program_for_drop_rules_closes_by_routes() {
-    let Some((namespace, member)) = scene("gvt-no-nft") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-no-nft");
     wait_until("the scene to work", || namespace.reaches_neighbour());
     let refused = member.run_without_nft(&namespace);
     assert_eq!(refused.status.code(), Some(2), "{refused:?}");
@@ -62,10 +59,9 @@ fn a_first_start_without_the_program_for_drop_rules_closes_by_routes() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_idle_member_starts_no_program() {
-    let Some((namespace, member)) = scene("gvt-idle") else {
-        return;
-    };
+    let (namespace, member) = scene("gvt-idle");
     let folder = tempfile::tempdir().expect("temporary directory");
     let (program, calls) = (folder.path().join("nft"), folder.path().join("calls"));
     let script = format!(

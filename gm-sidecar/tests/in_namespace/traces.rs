@@ -6,12 +6,11 @@ use super::collector::{Collector, stated};
 use super::{CONFIG, scene_with};
 
 #[test]
+#[ignore = "needs root"]
 fn an_attempt_to_register_is_traced_by_a_thread_without_more_privileges() {
     // There is no route to this key server, so that the attempt ends at once.
     let config = CONFIG.replace("10.99.0.1:848", "10.98.0.1:848");
-    let Some((namespace, member)) = scene_with("gvt-traces", &config) else {
-        return;
-    };
+    let (namespace, member) = scene_with("gvt-traces", &config);
     let mut collector = Collector::at(namespace.listen_on_loopback());
     let variables = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", collector.address.as_str()),

@@ -1,6 +1,6 @@
 //! Members on real sockets against real key server processes.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr};
 
 use crate::support::cluster::{PATIENCE, until};
 use crate::support::member::Member;
@@ -83,18 +83,15 @@ async fn a_member_registers_anywhere_and_is_rekeyed_across_the_loss_of_the_prima
     assert_ne!(again.sender_ids, member.sender_ids);
 }
 
-/// Needs the right to bind ports below 1024; passes over itself without it.
 #[tokio::test]
+#[ignore = "needs root"]
 async fn a_key_server_behaves_the_same_on_ports_500_848_and_4500() {
-    let [_, _, high, low] = std::process::id().to_be_bytes();
-    let address = Ipv4Addr::new(127, 84, high, low.max(1));
+    // In a network namespace of this thread, no other program has these ports.
+    nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace");
+    processes::run(std::process::Command::new("ip").args(["link", "set", "lo", "up"]))
+        .expect("loopback");
+    let address = Ipv4Addr::LOCALHOST;
     let ports = [500, 848, 4500];
-    let bound = ports.map(|port| UdpSocket::bind((address, port)));
-    if let Some(error) = bound.iter().find_map(|bound| bound.as_ref().err()) {
-        eprintln!("passed over: the registered ports cannot be bound: {error}");
-        return;
-    }
-    drop(bound);
     let mut servers = Processes::prepare_at_registered_ports(address);
     let client = serve_voice(&mut servers).await;
     let mut members = Vec::new();

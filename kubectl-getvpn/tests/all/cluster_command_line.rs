@@ -223,6 +223,27 @@ fn groups_in_yaml_are_what_kubectl_apply_takes() {
 }
 
 #[test]
+fn groups_in_json_have_all_fields_in_a_list_or_in_an_array() {
+    let server = with_groups(&["wan", "branches"]);
+    let json = |arguments: &[&str]| -> Value {
+        let (_, said, errors) = run(&server, &[&["groups", "-o", "json"], arguments].concat());
+        serde_json::from_str(&said).expect(&errors)
+    };
+    let (list, array) = (json(&[]), json(&["--array"]));
+    assert_eq!(list["items"], array);
+    for group in [&array[0], &json(&["wan"]), &json(&["wan", "--array"])[0]] {
+        for field in [
+            "/ready",
+            "/senderIDsLeft",
+            "/metadata/uid",
+            "/metadata/resourceVersion",
+        ] {
+            assert!(group.pointer(field).is_some(), "{field}: {group}");
+        }
+    }
+}
+
+#[test]
 fn an_empty_list_says_where_it_looked() {
     let server = with_groups(&[]);
     let (code, _, errors) = run(&server, &["groups"]);

@@ -1,10 +1,11 @@
 //! Our images and the chart on the cluster, and the quickstart on top.
 
+use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
+use e2e_cluster::kubectl;
 use e2e_cluster::place::Place;
-use e2e_cluster::{kubectl, status};
 
 use crate::{images, root, workspace};
 
@@ -12,31 +13,16 @@ use crate::{images, root, workspace};
 const SYSTEM: &str = "getvpn-system";
 const RELEASE: &str = "getvpn";
 
-/// Builds the images, loads them into the nodes and installs the chart, or upgrades to them.
-pub(super) fn install(place: &Place, profile: &str) -> Result<()> {
-    if status::status(place)?.is_none() {
-        bail!("no cluster runs: `cargo xtask cluster up`");
-    }
-    images::run(&images::Arguments::all(profile))?;
+/// Loads the packed images into the nodes and installs the chart, or upgrades to them.
+pub(super) fn install(place: &Place) -> Result<()> {
+    images::load_all(place)?;
     let operator = ["-n", SYSTEM, "get", "deployment", "getvpn-operator"];
     let installed = processes::run(kubectl::kubectl(place)?.args(operator)).is_ok();
-    // Where namespaces are `restricted` unless they say otherwise, the agents of nodes could not run.
-    let namespace = format!(
-        "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {SYSTEM}\n  labels:\n    pod-security.kubernetes.io/enforce: privileged\n"
-    );
-    processes::run_with_input(
-        kubectl::kubectl(place)?.args(["apply", "--server-side", "-f", "-"]),
-        &namespace,
+    install_chart(
+        place,
+        &root().join("charts/getvpn"),
+        Some(e2e_cluster::CHART_VALUES),
     )?;
-    println!("installing the chart");
-    let mut helm = Command::new(kubectl::helm(place)?);
-    helm.arg("--kubeconfig").arg(place.kubeconfig());
-    helm.args(["upgrade", "--install", RELEASE])
-        .arg(root().join("charts/getvpn"));
-    helm.args(["--namespace", SYSTEM, "--create-namespace"]);
-    helm.args(["--set", e2e_cluster::CHART_VALUES]);
-    helm.args(["--wait", "--timeout", "600s"]);
-    processes::run(&mut helm)?;
     if installed {
         // The tag of an image made here does not change with its content.
         let parts = ["deploy/getvpn-operator", "ds/getvpn-node-agent"];
@@ -49,6 +35,27 @@ pub(super) fn install(place: &Place, profile: &str) -> Result<()> {
         }
     }
     println!("getvpn is installed: its operator runs in the namespace {SYSTEM}");
+    Ok(())
+}
+
+/// Installs or upgrades a chart, with the values of one `--set`.
+pub(crate) fn install_chart(place: &Place, chart: &Path, values: Option<&str>) -> Result<()> {
+    // Where namespaces are `restricted` unless they say otherwise, the agents of nodes could not run.
+    let namespace = format!(
+        "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {SYSTEM}\n  labels:\n    pod-security.kubernetes.io/enforce: privileged\n"
+    );
+    processes::run_with_input(
+        kubectl::kubectl(place)?.args(["apply", "--server-side", "-f", "-"]),
+        &namespace,
+    )?;
+    println!("installing the chart");
+    let mut helm = Command::new(kubectl::helm(place)?);
+    helm.arg("--kubeconfig").arg(place.kubeconfig());
+    helm.args(["upgrade", "--install", RELEASE]).arg(chart);
+    helm.args(["--namespace", SYSTEM, "--create-namespace"]);
+    helm.args(values.iter().flat_map(|values| ["--set", values]));
+    helm.args(["--wait", "--timeout", "600s"]);
+    processes::run(&mut helm)?;
     Ok(())
 }
 

@@ -1,5 +1,6 @@
-//! Finds the comments by which tests say which rows they show.
+//! Reads from the sources which rows a test shows, and why it is ignored.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -40,6 +41,29 @@ pub(super) fn find() -> Result<Vec<Test>> {
         }
     }
     Ok(tests)
+}
+
+/// Returns the reason of every `#[ignore]`, by function name.
+pub(crate) fn ignore_reasons() -> Result<BTreeMap<String, String>> {
+    let mut files = Vec::new();
+    collect(root(), &mut files)?;
+    let mut reasons = BTreeMap::new();
+    for file in files {
+        let text = fs::read_to_string(root().join(&file))?;
+        let mut reason = None;
+        for line in text.lines().map(str::trim) {
+            if let Some(rest) = line.strip_prefix("#[ignore = \"") {
+                reason = rest.strip_suffix("\"]");
+            } else if let Some(name) = function(line) {
+                reasons.extend(
+                    reason
+                        .take()
+                        .map(|reason| (name.to_owned(), reason.to_owned())),
+                );
+            }
+        }
+    }
+    Ok(reasons)
 }
 
 fn collect(directory: &Path, files: &mut Vec<String>) -> Result<()> {

@@ -14,7 +14,8 @@ use std::fs;
 use anyhow::{Context, Result, bail};
 
 use crate::root;
-pub(crate) use results::Recorder;
+pub(crate) use markers::ignore_reasons;
+pub(crate) use results::{Outcome, Results, function_name};
 
 const PAGE: &str = "docs/reference/conformance.md";
 
@@ -40,13 +41,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     }
     println!("{}", survey.counts());
     if !arguments.without_results {
-        let unproven = results::unproven(&survey)?;
-        if !unproven.is_empty() {
-            bail!(
-                "these tests did not pass in the last `cargo xtask test`:\n  {}",
-                unproven.join("\n  ")
-            );
-        }
+        check_results()?;
     }
     let open = survey.open();
     if !open.is_empty() {
@@ -54,6 +49,18 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
             "{} rows have neither a test nor a reason: {}",
             open.len(),
             rows::spans(&open)
+        );
+    }
+    Ok(())
+}
+
+/// Fails unless every test that claims a row passed in the last run.
+pub(crate) fn check_results() -> Result<()> {
+    let unproven = results::read()?.unproven(&markers::find()?);
+    if !unproven.is_empty() {
+        bail!(
+            "these tests did not pass in the last `cargo xtask test`:\n  {}",
+            unproven.join("\n  ")
         );
     }
     Ok(())

@@ -7,85 +7,86 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use e2e_cluster::files;
 
-use super::Survey;
+use super::markers::Test;
 use crate::target_directory;
 
 fn file() -> PathBuf {
     target_directory().join("test-results.tsv")
 }
 
-/// Collects results while tests run.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Recorder {
-    passed: BTreeMap<String, bool>,
-    /// The test that writes something of its own between its name and its outcome.
-    speaking: Option<String>,
+/// The outcome of a test, from the best to the worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Outcome {
+    Passed,
+    Skipped,
+    Failed,
 }
 
-impl Recorder {
-    /// Reads a line of a test program, such as `test module::name ... ok`. One that shows what tests write has the outcome on
-    /// a later line, alone.
-    pub(crate) fn line(&mut self, line: &str) {
-        let begun = line
-            .strip_prefix("test ")
-            .and_then(|rest| rest.split_once(" ... "));
-        let (name, outcome) = match (begun, self.speaking.take()) {
-            (Some((name, outcome)), _) => (name.to_owned(), outcome),
-            (None, Some(name)) => (name, line),
-            (None, None) => return,
-        };
-        let passed = match outcome.trim() {
-            "ok" => true,
-            outcome if outcome.starts_with("FAILED") => false,
-            _ => {
-                self.speaking = Some(name);
-                return;
-            }
-        };
-        let name = name.rsplit("::").next().unwrap_or(&name).to_owned();
-        // Of tests with the same name in several programs, all must pass.
-        let entry = self.passed.entry(name).or_insert(true);
-        *entry &= passed;
+impl Outcome {
+    const ALL: [Self; 3] = [Self::Passed, Self::Skipped, Self::Failed];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Passed => "passed",
+            Self::Skipped => "skipped",
+            Self::Failed => "failed",
+        }
+    }
+}
+
+/// Returns the name of a test without its binary and modules.
+pub(crate) fn function_name(test: &str) -> &str {
+    test.rsplit([':', '$']).next().unwrap_or(test)
+}
+
+/// Outcomes by function name.
+#[derive(Debug, Default)]
+pub(crate) struct Results(BTreeMap<String, Outcome>);
+
+impl Results {
+    /// Adds an outcome. Of several with the same function name, the worst counts.
+    pub(crate) fn add(&mut self, test: &str, outcome: Outcome) {
+        let known = self
+            .0
+            .entry(function_name(test).to_owned())
+            .or_insert(outcome);
+        *known = outcome.max(*known);
     }
 
-    /// Writes the results; those of tests that did not run now are kept.
+    /// Writes the results, and keeps those of other parts from earlier runs.
     pub(crate) fn save(&self) -> Result<()> {
-        let mut all = read().unwrap_or_default();
-        all.extend(self.passed.clone());
-        let text: String = all
+        let mut all = read().unwrap_or_default().0;
+        all.extend(self.0.clone());
+        let lines = all
             .iter()
-            .map(|(name, passed)| format!("{name}\t{}\n", if *passed { "ok" } else { "FAILED" }))
-            .collect();
-        files::write(&file(), text)
+            .map(|(name, outcome)| format!("{name}\t{}\n", outcome.name()));
+        files::write(&file(), String::from_iter(lines))
+    }
+
+    /// Returns the tests that did not pass, each with its outcome.
+    pub(super) fn unproven(&self, tests: &[Test]) -> Vec<String> {
+        let unproven = |test: &Test| match self.0.get(&test.name) {
+            Some(Outcome::Passed) => None,
+            Some(outcome) => Some(format!("{}: {}", test.place(), outcome.name())),
+            None => Some(format!("{}: did not run", test.place())),
+        };
+        tests.iter().filter_map(unproven).collect()
     }
 }
 
-fn read() -> Result<BTreeMap<String, bool>> {
+pub(super) fn read() -> Result<Results> {
     let text = fs::read_to_string(file()).with_context(|| {
         format!(
             "cannot read {}: run `cargo xtask test` first, or ask --without-results",
             file().display()
         )
     })?;
-    Ok(text
-        .lines()
-        .filter_map(|line| line.split_once('\t'))
-        .map(|(name, outcome)| (name.to_owned(), outcome == "ok"))
-        .collect())
-}
-
-/// Tests that claim rows and did not pass, with what is known of them.
-pub(super) fn unproven(survey: &Survey) -> Result<Vec<String>> {
-    let results = read()?;
-    Ok(survey
-        .tests
-        .iter()
-        .filter_map(|test| match results.get(&test.name) {
-            Some(true) => None,
-            Some(false) => Some(format!("{}: failed", test.place())),
-            None => Some(format!("{}: did not run", test.place())),
-        })
-        .collect())
+    let parse = |line: &str| {
+        let (name, word) = line.split_once('\t')?;
+        let outcome = Outcome::ALL.into_iter().find(|it| it.name() == word)?;
+        Some((name.to_owned(), outcome))
+    };
+    Ok(Results(text.lines().filter_map(parse).collect()))
 }
 
 #[cfg(test)]
@@ -93,19 +94,29 @@ mod self_tests {
     use super::*;
 
     #[test]
-    fn one_failure_under_a_name_is_remembered() {
-        let mut recorder = Recorder::default();
-        recorder.line("test a::same ... ok");
-        recorder.line("test b::same ... FAILED");
-        recorder.line("test c::same ... ok");
-        recorder.line("test other ... ignored");
-        recorder.line("test d::speaks ... first words");
-        recorder.line("more");
-        recorder.line("ok");
-        recorder.line("ok");
+    fn a_test_that_was_skipped_or_failed_once_proves_no_row() {
+        let mut results = Results::default();
+        for (test, outcome) in [
+            ("crate::all$a::same", Outcome::Passed),
+            ("crate::all$b::same", Outcome::Failed),
+            ("crate::all$c::same", Outcome::Passed),
+            ("crate::all$skipped", Outcome::Skipped),
+            ("crate::all$passed", Outcome::Passed),
+        ] {
+            results.add(test, outcome);
+        }
+        let tests = ["same", "skipped", "passed", "other"].map(|name| Test {
+            file: "x.rs".to_owned(),
+            name: name.to_owned(),
+            rows: vec![1],
+        });
         assert_eq!(
-            recorder.passed,
-            BTreeMap::from([("same".to_owned(), false), ("speaks".to_owned(), true)])
+            results.unproven(&tests),
+            [
+                "x.rs :: same: failed",
+                "x.rs :: skipped: skipped",
+                "x.rs :: other: did not run"
+            ]
         );
     }
 }

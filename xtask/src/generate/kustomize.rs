@@ -37,10 +37,10 @@ pub(crate) fn write(root: &Path) -> Result<()> {
         }
         bail!(
             "{BASE}: the chart has changed since it was made, and Helm is needed to make it again: \
-             `cargo xtask cluster build` builds it"
+             `cargo xtask cluster build` installs it"
         );
     };
-    let (definitions, objects) = render(root, &helm, &[])?;
+    let (definitions, objects) = render(&root.join("charts/getvpn"), &helm, &[])?;
     fs::create_dir_all(&base)?;
     fs::write(base.join("crds.yaml"), definitions)?;
     fs::write(base.join("operator.yaml"), objects)?;
@@ -63,10 +63,10 @@ pub(crate) fn helm() -> Option<PathBuf> {
 }
 
 /// The custom resource definitions, and all other objects, as the chart gives them with `--set` for each of `values`.
-pub(crate) fn render(root: &Path, helm: &Path, values: &[&str]) -> Result<(String, String)> {
+pub(crate) fn render(chart: &Path, helm: &Path, values: &[&str]) -> Result<(String, String)> {
     let output = Command::new(helm)
-        .current_dir(root)
-        .args(["template", "getvpn", "charts/getvpn"])
+        .args(["template", "getvpn"])
+        .arg(chart)
         .args(["--namespace", "getvpn-system", "--no-hooks"])
         // The registry is written into the base afterwards.
         .arg("--is-upgrade")

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result};
 
-use super::{System, VERSION, archive_name, sums};
+use super::{System, archive_name, sums};
 use crate::windows::PLUGIN;
 
 /// The manifest. Without an address krew installs only an archive that lies here (`--archive`).
@@ -13,13 +13,14 @@ pub(super) fn manifest(
     directory: &Path,
     published_at: Option<&str>,
 ) -> Result<String> {
+    let version = crate::revision::version();
     let mut text = format!(
         "apiVersion: krew.googlecontainertools.github.com/v1alpha2
 kind: Plugin
 metadata:
   name: getvpn
 spec:
-  version: v{VERSION}
+  version: v{version}
   shortDescription: Show and drive groups with encrypted traffic
   description: |
     Shows groups of getvpn, their key servers, members and keys, finds problems, rekeys, evicts members and tests

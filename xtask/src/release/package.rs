@@ -8,7 +8,6 @@ use e2e_cluster::files::read;
 use e2e_cluster::tar::{Entry, Tree, pack};
 use processes::run;
 
-use super::VERSION;
 use crate::images::Build;
 use crate::root;
 
@@ -56,7 +55,7 @@ impl Recipe {
             // The same content gives the same package.
             .env("SOURCE_DATE_EPOCH", "0")
             .arg(&unpacked)
-            .arg(directory.join(format!("{name}_{VERSION}_{architecture}.deb"))))?;
+            .arg(directory.join(format!("{name}_{}_{architecture}.deb", build.tag))))?;
         Ok(())
     }
 
@@ -102,9 +101,11 @@ impl Recipe {
             names => format!("Depends: {}\n", names.join(", ")),
         };
         format!(
-            "Package: {}\nVersion: {VERSION}\nArchitecture: {architecture}\nMaintainer: {}\n\
+            "Package: {}\nVersion: {}\nArchitecture: {architecture}\nMaintainer: {}\n\
              Installed-Size: {size}\n{depends}Section: net\nPriority: optional\nDescription: {}\n {}\n",
             self.name,
+            // In Debian, a tilde sorts a pre-release before its release.
+            crate::revision::version().replace('-', "~"),
             env!("CARGO_PKG_AUTHORS"),
             self.summary,
             self.description
@@ -128,7 +129,7 @@ mod self_tests {
             programs: place.path(),
             system: &System::of(Architecture::own().expect("known")).expect("this machine"),
             notices: "notices\n",
-            tag: VERSION,
+            tag: "1",
             source: None,
             is_compressed: false,
         };
@@ -174,7 +175,7 @@ mod self_tests {
             assert_eq!(mode.mode() & 0o777, 0o700);
             let control = text("DEBIAN/control");
             assert!(
-                control.contains(&format!("\nVersion: {VERSION}\n")),
+                control.contains(concat!("\nVersion: ", env!("CARGO_PKG_VERSION"))),
                 "{control}"
             );
             assert!(

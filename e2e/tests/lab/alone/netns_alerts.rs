@@ -3,10 +3,9 @@
 use std::process::{Child, Command, Stdio};
 
 use crds::admin::request::RekeyRequest;
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 
 use crate::support::prometheus::Prometheus;
-use crate::support::tools;
 
 /// Somebody outside of the group who sends to a member unencrypted, until it is dropped.
 struct Clear(Child);
@@ -32,10 +31,8 @@ impl Drop for Clear {
 }
 
 #[test]
+#[ignore = "needs root, prometheus and promtool"]
 fn every_alert_fires_for_its_cause_and_no_other_with_it() {
-    if !root() || !tools::installed(&["prometheus", "promtool"]) {
-        return;
-    }
     // A rekey is given up after two seconds instead of half a minute.
     let text = std::fs::read_to_string(example("quickstart.yaml")).expect("the example");
     let unicast = "transport: Unicast\n    unicast:\n      acknowledgementTimeoutSeconds: 1\n    retransmit:\n      attempts: 1";

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use crds::admin::request::RekeyRequest;
 use crds::admin::status::ServerRole;
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use nix::sys::signal::Signal;
 use testbed::admin::Admin;
 use testbed::network::{self, Cut};
@@ -29,10 +29,8 @@ fn rate() -> u32 {
 
 // GET VPN rows 2, 126
 #[test]
+#[ignore = "needs root"]
 fn every_pair_of_twenty_members_talks_and_nothing_is_in_clear() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("quickstart.yaml"), "twenty", Some(20)).expect("lab");
     let watch = rig.watch().expect("capture");
     let (answered, pairs) = rig.ping_all().expect("ping");
@@ -70,10 +68,8 @@ fn every_pair_of_twenty_members_talks_and_nothing_is_in_clear() {
 
 // GET VPN row 134
 #[test]
+#[ignore = "needs root"]
 fn rekeys_under_traffic_lose_nothing() {
-    if !root() {
-        return;
-    }
     // With times as users have them: two seconds from a new key to its use leave room for an election, one does not.
     let rig = Rig::up(&example("quickstart.yaml"), "rekeys", Some(3)).expect("lab");
     let registrations = rig.registrations().expect("status");
@@ -135,10 +131,8 @@ fn signal(rig: &Rig, name: &str, signal: Signal) -> anyhow::Result<()> {
 
 // GET VPN row 69
 #[test]
+#[ignore = "needs root"]
 fn after_each_loss_of_the_primary_the_highest_priority_of_the_others_leads_and_no_packet_is_lost() {
-    if !root() {
-        return;
-    }
     // With times as users have them: an activation delay shorter than a fail-over is no promise.
     let mut rig = Rig::up_scaled("quickstart.yaml", "failover", Some(2), "1").expect("lab");
     let admin = Admin::new(rig.lab.lab_name()).expect("administrator");
@@ -198,10 +192,8 @@ fn after_each_loss_of_the_primary_the_highest_priority_of_the_others_leads_and_n
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_killed_member_leaks_nothing_and_is_back_with_another_sender_id() {
-    if !root() {
-        return;
-    }
     let mut rig = Rig::up(&example("quickstart.yaml"), "memberkill", Some(2)).expect("lab");
     let before = rig.member("m-1").expect("status")["groups"][0]["senderID"].clone();
     let watch = rig.watch().expect("capture");
@@ -228,10 +220,8 @@ fn a_killed_member_leaks_nothing_and_is_back_with_another_sender_id() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_evicted_member_decrypts_nothing_new_and_the_others_lose_nothing() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("quickstart.yaml"), "evict", Some(4)).expect("lab");
     let others = || -> u64 {
         ["m-1", "m-2", "m-3"]

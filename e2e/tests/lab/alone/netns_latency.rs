@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 
 /// What `docs/benchmarks.md` promises for the median of one way, on a machine of two processors.
 const BUDGET: Duration = Duration::from_millis(1);
@@ -46,10 +46,8 @@ fn echoes(rig: &Rig, from: &str, to: &str) -> Echoes {
 
 // GET VPN row 10
 #[test]
+#[ignore = "needs root"]
 fn encryption_adds_no_hop_and_no_more_latency_than_the_budget() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("quickstart.yaml"), "latency", Some(2)).expect("lab");
     let recording = rig.record().expect("capture");
     let mut encrypted = echoes(&rig, "m-1", "m-2");

@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
-use e2e::rig::{Rig, root};
+use e2e::rig::Rig;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
 // GET VPN rows 11, 103
 #[test]
+#[ignore = "needs root"]
 fn without_key_servers_traffic_goes_on_until_the_staged_key_ends_and_then_drops() {
-    if !root() {
-        return;
-    }
     // A key lives 3600 s * 0.004 = 14.4 s.
     let rig = Rig::up_scaled("quickstart.yaml", "silence", Some(2), "0.004").expect("lab");
     let watch = rig.watch().expect("capture");

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use crds::admin::request::RekeyRequest;
-use e2e::rig::{Rig, example, root};
+use e2e::rig::{Rig, example};
 use testbed::network::{self, Cut};
 
 const LIMIT: Duration = Duration::from_secs(240);
@@ -36,10 +36,8 @@ fn sources_of(rig: &Rig, member: &str, wanted: Ipv4Addr) -> BTreeSet<Ipv4Addr> {
 
 // GET VPN rows 40, 92, 98
 #[test]
+#[ignore = "needs root"]
 fn a_member_that_multicast_does_not_reach_registers_before_its_keys_end_and_loses_nothing() {
-    if !root() {
-        return;
-    }
     // A key lives 3600 s * 0.012 = 43.2 s. Then a member registers some two seconds or more before the others change to a key
     // that it lacks: time enough for an election.
     let rig = Rig::up_scaled("multicast.yaml", "deaf", None, "0.012").expect("lab");
@@ -88,10 +86,8 @@ fn a_member_that_multicast_does_not_reach_registers_before_its_keys_end_and_lose
 
 // GET VPN row 41
 #[test]
+#[ignore = "needs root"]
 fn a_member_that_was_dropped_for_its_silence_is_listed_again_when_its_path_heals() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up_scaled("quickstart.yaml", "ejected", Some(3), "0.006").expect("lab");
     // Whoever gets no answer does not know whether it is listed.
     let wait_until_listed = |listed: bool| {
@@ -131,10 +127,8 @@ fn a_member_that_was_dropped_for_its_silence_is_listed_again_when_its_path_heals
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_that_gets_another_address_registers_from_that_one() {
-    if !root() {
-        return;
-    }
     let rig = Rig::up(&example("quickstart.yaml"), "moved", Some(2)).expect("lab");
     let addresses = rig.lab.node("m-2").expect("node").addresses;
     let new = Ipv4Addr::from(u32::from(addresses.ipv4) + 7);

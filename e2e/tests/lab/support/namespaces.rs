@@ -1,7 +1,6 @@
 //! Two network namespaces with a cable between them, removed when the test is over.
 
 use std::fs::File;
-use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,19 +13,6 @@ pub(crate) const OURS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 1));
 pub(crate) const THEIRS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 9, 0, 2));
 /// The address of an end that is behind a NAT.
 pub(crate) const INSIDE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 168, 7, 2));
-
-/// Whether namespaces can be made. Without root the test is skipped with a message, or fails when `CI` is set.
-pub(crate) fn available() -> bool {
-    if nix::unistd::geteuid().is_root() {
-        return true;
-    }
-    assert!(
-        std::env::var_os("CI").is_none(),
-        "network namespaces need root"
-    );
-    let _ = writeln!(std::io::stderr(), "skipped: network namespaces need root");
-    false
-}
 
 /// Runs `action` in a namespace; what it opens there stays there.
 pub(crate) fn inside<T: Send + 'static>(

@@ -3,7 +3,6 @@
 
 pub(crate) mod entropy;
 pub(crate) mod group;
-mod peers;
 pub(crate) mod pki;
 
 use std::collections::BTreeMap;
@@ -17,7 +16,6 @@ use gikev2::wire::Identification;
 use gikev2::{Secret, Transmit};
 
 pub(crate) use entropy::Seeded;
-pub(crate) use peers::peers;
 
 pub(crate) const GROUP: u32 = 1234;
 

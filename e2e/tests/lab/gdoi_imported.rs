@@ -1,27 +1,21 @@
-//! The reference implementation in the place of a router whose key server's configuration was imported.
+//! The Python implementation of GDOI in the place of a router whose key server's configuration was imported.
 
-use std::fs::{self, File, Permissions};
-use std::os::unix::fs::PermissionsExt as _;
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 
 use crds::admin::request::RekeyRequest;
-use e2e::rig::{Rig, root};
+use e2e::gdoi_peer::Peer;
+use e2e::rig::Rig;
 use testbed::address::NodeAddresses;
-
-use super::{KEY, LIMIT, Running, peers};
 
 const SAMPLE: &str = "../kubectl-getvpn/tests/cisco_ios/configurations/01-key-server-unicast.cfg";
 
 #[test]
+#[ignore = "needs root and python3-cryptography"]
 fn a_router_joins_an_imported_group_with_what_its_commands_say() {
-    let Some(peers) = root().then(peers::peers).flatten() else {
-        return;
-    };
     let folder = tempfile::tempdir().expect("a temporary folder");
     let home = folder.path();
-    let build = Command::new(peers.join("build.sh")).arg(home).output();
-    assert!(build.expect("build.sh").status.success());
 
     // The core of the lab is the router.
     let link = NodeAddresses::key_server(0);
@@ -52,35 +46,18 @@ fn a_router_joins_an_imported_group_with_what_its_commands_say() {
         let keys = fs::read_to_string(&path).expect("keys of the others");
         fs::write(&path, format!("{}\n{}", keys.trim_end(), read("psk.yaml"))).expect("written");
     }
-    let configuration = fs::read_to_string(peers.join("config/member-1.conf"));
-    let configuration = configuration
-        .expect("a configuration")
-        .replace("10.99.0.11", &own)
-        .replace("10.99.0.1", after("\n server address ipv4 "))
-        .replace(KEY, after("\ncrypto isakmp key "));
-    fs::write(home.join("conf"), configuration).expect("written");
-    // It refuses files that others can read.
-    fs::set_permissions(home.join("conf"), Permissions::from_mode(0o600)).expect("our own file");
-    let output = File::create(home.join("log")).expect("a log");
-    let process = Command::new("ip")
-        .args(["netns", "exec", &rig.lab.lab_name().core_namespace()])
-        .arg(home.join("gdoid"))
-        .args(["-n", "-d", "-p848", "-DA=99", "-ffifo", "-cconf"])
-        .current_dir(home)
-        .stdout(output.try_clone().expect("a second handle"))
-        .stderr(output)
-        .spawn();
-    let _process = Running(process.expect("it starts"));
+    let router = Peer::member(
+        &rig.lab.lab_name().core_namespace(),
+        link.gateway_ipv4,
+        after("\n server address ipv4 "),
+        1234,
+        after("\ncrypto isakmp key "),
+    );
+    let router = router.expect("it starts");
     let has_key_of_others = || {
         let spi = rig.active_spi("m-1").expect("it answers").expect("a key");
-        // It writes no zeros in front.
-        let digits = spi.trim_start_matches("0x").trim_start_matches('0');
-        let found = Rig::wait_for("gdoid to have the key of the others", LIMIT, || {
-            let log = fs::read(home.join("log"))?;
-            let log = String::from_utf8_lossy(&log);
-            Ok(log.contains(&format!("(0x{digits}) for sa")).then_some(()))
-        });
-        found.expect("in time");
+        let spi = u32::from_str_radix(spi.trim_start_matches("0x"), 16).expect("an SPI");
+        router.wait_for_key(spi).expect("the key");
     };
     has_key_of_others();
     let watch = rig.watch().expect("a capture");

@@ -1,21 +1,20 @@
-//! Cisco's reference implementation of GDOI as further members of a group.
+//! The Python implementation of GDOI as further members of a group, in place of routers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::net::IpAddr;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use crds::admin::request::{EvictRequest, RekeyRequest};
 use crds::policy::{EspEncryption, GroupPolicy};
-use e2e::rig::{Rig, root};
+use e2e::gdoi_peer::Peer;
+use e2e::rig::Rig;
 use testbed::admin::Admin;
 use testbed::capture::{LiveCapture, Packet, protocol};
 
-use crate::interop_gdoid::peers;
-use crate::support::gdoid::{Gdoid, Place, Router};
+use crate::support::router::Place;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const PAGE: &str = "docs/how-to/routers.md";
@@ -99,7 +98,7 @@ fn esp(frames: &[Vec<u8>]) -> BTreeMap<u32, Vec<&[u8]>> {
 }
 
 /// Whether the key that `router` has logged opens all these packets (RFC 4106).
-fn opens(router: &Router, spi: u32, packets: &[&[u8]]) -> bool {
+fn opens(router: &Peer, spi: u32, packets: &[&[u8]]) -> bool {
     let Some(material) = router.key(spi) else {
         return false;
     };
@@ -124,15 +123,31 @@ fn replaced(rig: &Rig, old: u32) -> u32 {
 }
 
 #[test]
+#[ignore = "needs root and python3-cryptography"]
+fn a_router_gets_the_keys_of_all_others_and_follows_rekeys() {
+    let rig = Rig::up_text(&resources(), "router", Some(2)).expect("lab");
+    let (primary, _) = rig.primary().expect("a primary");
+    let router = Place::attach(&rig, 1).start_router(&rig, &primary);
+    router.wait_for_key(current(&rig)).expect("the key");
+    rig.rekey_and_wait(&RekeyRequest::default())
+        .expect("a rekey");
+    router.wait_for("acknowledged rekey 1").expect("a rekey");
+    router.wait_for_key(current(&rig)).expect("the new key");
+    assert_eq!(rig.member_rows().expect("rows").len(), 3);
+    assert!(!router.log().contains("BAD"));
+}
+
+#[test]
+#[ignore = "needs root and python3-cryptography"]
 fn routers_hold_the_keys_of_all_traffic_through_rekeys_and_fail_overs_until_they_are_evicted() {
-    let Some(gdoid) = Gdoid::build() else { return };
-    let mut rig = Rig::up_text(&resources(), "gdoid", Some(2)).expect("lab");
+    let mut rig = Rig::up_text(&resources(), "routers", Some(2)).expect("lab");
     let servers: Vec<String> = rig.lab.key_servers().map(|it| it.name.clone()).collect();
     assert_eq!(servers.len(), 3);
     let places = [1, 2].map(|number| Place::attach(&rig, number));
     let (watch, capture) = (rig.watch().expect("a capture"), capture(&rig));
-    let [mut staying, mut leaving] = [0, 1].map(|at| gdoid.start(&rig, &places[at], &servers[at]));
-    let both_have = |spi| [&staying, &leaving].map(|router| router.wait_for_key(spi));
+    let [mut staying, mut leaving] = [0, 1].map(|at| places[at].start_router(&rig, &servers[at]));
+    let both_have =
+        |spi| [&staying, &leaving].map(|router| router.wait_for_key(spi).expect("the key"));
     both_have(current(&rig));
     let registrations = rig.registrations().expect("status");
     let traffic = [("m-1", "m-2"), ("m-2", "m-1")]
@@ -182,8 +197,8 @@ fn routers_hold_the_keys_of_all_traffic_through_rekeys_and_fail_overs_until_they
     // Routers are told to register again. This program has to be started for that.
     staying.stop();
     leaving.stop();
-    let [again, refused] = [0, 1].map(|at| gdoid.start(&rig, &places[at], &servers[2]));
-    again.wait_for_key(new);
+    let [again, refused] = [0, 1].map(|at| places[at].start_router(&rig, &servers[2]));
+    again.wait_for_key(new).expect("the key");
     let third = rig.lab.node(&servers[2]).expect("a key server");
     let logged = || {
         Ok(third
@@ -200,7 +215,7 @@ fn routers_hold_the_keys_of_all_traffic_through_rekeys_and_fail_overs_until_they
     // One of ours goes, and the router stays without registering again.
     rig.evict("m-2").expect("evicted");
     let last = replaced(&rig, new);
-    again.wait_for_key(last);
+    again.wait_for_key(last).expect("the key");
     let held = rig.member("m-2").expect("status")["groups"][0]["trafficKeys"].to_string();
     assert!(!held.contains(&format!("{last:08x}")), "{held}");
 
@@ -221,7 +236,9 @@ fn routers_hold_the_keys_of_all_traffic_through_rekeys_and_fail_overs_until_they
         assert_eq!((leaving.key(spi), refused.key(spi)), (None, None));
     }
     for (router, place) in [&staying, &leaving].into_iter().zip(&places) {
-        let said = gdoid.derive_again(router, &dialogue(&before, place));
+        let said = router
+            .derive_again(&dialogue(&before, place))
+            .expect("a derivation");
         assert!(said.contains("# all agree"), "{said}");
         assert!(said.matches("digest of PUSH").count() >= 10, "{said}");
         assert!(said.matches("HASH of PUSH-ACK").count() >= 10, "{said}");
@@ -229,13 +246,13 @@ fn routers_hold_the_keys_of_all_traffic_through_rekeys_and_fail_overs_until_they
 }
 
 #[test]
+#[ignore = "needs root and python3-cryptography"]
 fn a_router_follows_rekeys_by_multicast_beside_our_members() {
-    let Some(gdoid) = Gdoid::build() else { return };
-    let rig = Rig::up_text(&by_multicast(), "gdoid-multi", Some(2)).expect("lab");
+    let rig = Rig::up_text(&by_multicast(), "routers-multi", Some(2)).expect("lab");
     let place = Place::instead_of(&rig, "m-2");
-    let router = gdoid.start(&rig, &place, &rig.primary().expect("a primary").0);
+    let router = place.start_router(&rig, &rig.primary().expect("a primary").0);
     let mut spi = current(&rig);
-    router.wait_for_key(spi);
+    router.wait_for_key(spi).expect("the key");
     for key_encryption_key in [false, true] {
         let request = RekeyRequest {
             key_encryption_key,
@@ -243,7 +260,7 @@ fn a_router_follows_rekeys_by_multicast_beside_our_members() {
         };
         rig.rekey(&request).expect("a rekey");
         spi = replaced(&rig, spi);
-        router.wait_for_key(spi);
+        router.wait_for_key(spi).expect("the key");
     }
     assert_eq!(
         rig.member("m-1").expect("status")["groups"][0]["registrations"],
@@ -252,29 +269,31 @@ fn a_router_follows_rekeys_by_multicast_beside_our_members() {
 }
 
 #[test]
+#[ignore = "needs root and python3-cryptography"]
 fn a_group_of_routers_only_gives_keys_for_cbc_with_hmac() {
-    let Some(gdoid) = Gdoid::build() else { return };
-    let rig = Rig::up_text(&resources(), "gdoid-cbc", Some(1)).expect("lab");
+    let rig = Rig::up_text(&resources(), "routers-cbc", Some(1)).expect("lab");
     admit_routers_only(&rig, |policy| {
         policy.security_associations[0].encryption = EspEncryption::Aes256CbcSha1;
     });
     let place = Place::attach(&rig, 1);
     let capture = capture(&rig);
-    let router = gdoid.start(&rig, &place, &rig.primary().expect("a primary").0);
-    router.wait_for("DONE WITH PHASE 2");
+    let router = place.start_router(&rig, &rig.primary().expect("a primary").0);
+    router.wait_for("registered").expect("a registration");
     let request = RekeyRequest {
         replace: true,
         ..RekeyRequest::default()
     };
     rig.rekey(&request).expect("a rekey");
-    router.wait_for("DONE WITH REKEY (RECEIVE)");
+    router.wait_for("acknowledged rekey").expect("a rekey");
     let keys = rig.primary().expect("a primary").1.traffic_keys;
     assert!(!keys.is_empty());
     for key in keys {
         assert_eq!(router.key(number(&key.spi)).map(|it| it.len()), Some(32));
     }
     let (frames, _) = capture.finish().expect("a capture");
-    let said = gdoid.derive_again(&router, &dialogue(&frames, &place));
+    let said = router
+        .derive_again(&dialogue(&frames, &place))
+        .expect("a derivation");
     let expected = [
         "transform 12",
         "Authentication Algorithm: 2",
@@ -286,15 +305,13 @@ fn a_group_of_routers_only_gives_keys_for_cbc_with_hmac() {
 }
 
 #[test]
+#[ignore = "needs root and python3-cryptography"]
 fn a_router_with_oddities_registers_and_verifies_rekeys() {
     const ODDITIES: &str =
         "several basic nat-d port identity-port sender-ids again twice unknown-group leave";
     // It does not read the refusal of the unknown group, and would take it for the answer to its next request.
     const REFUSALS: &str = "add table ip t; add chain ip t c { type filter hook input priority 0; }; \
         add rule ip t c udp sport 848 @th,208,8 5 counter drop";
-    let Some(peers) = root().then(peers::peers).flatten() else {
-        return;
-    };
     let resources = by_multicast().replace("groupID: 200", "groupID: 1234");
     let rig = Rig::up_text(&resources, "gdoi-odd", Some(1)).expect("lab");
     let place = Place::instead_of(&rig, "m-1");
@@ -313,11 +330,9 @@ fn a_router_with_oddities_registers_and_verifies_rekeys() {
     let server = rig.lab.key_servers().next().expect("a key server");
     let ends = [place.address, server.addresses.ipv4].map(|it| it.to_string());
     rig.run("m-1", &["nft", REFUSALS]).expect("a rule");
-    let mut command = Command::new("ip");
-    command.args(["netns", "exec", &place.namespace, "python3", "-u"]);
-    command.arg(peers.join("probe.py")).arg("member").args(ends);
-    command.args(ODDITIES.split(' '));
-    let mut router = Router::start(command, tempfile::tempdir().expect("a temporary folder"));
+    let mut arguments = vec!["member", &ends[0], &ends[1]];
+    arguments.extend(ODDITIES.split(' '));
+    let mut router = Peer::start(&place.namespace, "probe.py", &arguments).expect("it starts");
     let twice = || Ok((router.log().matches("SEQ ").count() == 2).then_some(()));
     Rig::wait_for("two registrations", LIMIT, twice).unwrap_or_else(|_| panic!("{}", router.log()));
     assert_eq!(rig.member_rows().expect("rows")[0].sender_ids.len(), 3);
@@ -330,7 +345,7 @@ fn a_router_with_oddities_registers_and_verifies_rekeys() {
     // It does not say when it listens.
     let content = Rig::wait_for("its end", LIMIT, || {
         rig.rekey(&request)?;
-        Ok(router.ended())
+        router.exited()
     });
     let log = router.log();
     assert!(content.expect("it ends") && !log.contains("BAD"), "{log}");

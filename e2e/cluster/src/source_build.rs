@@ -1,0 +1,255 @@
+//! Builds Kubernetes, Helm and CoreDNS from one Go module, for machines without conda-forge.
+//!
+//! One module, because most of what the three are made of is the same: with versions of its own each would compile it again.
+//! The name of the cached directory is a hash of everything that decides what comes out: `go.mod`, `go.sum`, our source and
+//! the flags. Two builders at once are kept apart by a lock.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+
+use crate::files;
+use crate::lock::Lock;
+use crate::place::Place;
+use processes::{find, run, tail};
+
+/// Version of Kubernetes, as in `go.mod`.
+pub(crate) const KUBERNETES: &str = "v1.34.4";
+
+/// The oldest Go that the module builds with (its `go` line).
+const GO: (u32, u32) = (1, 25);
+
+/// How often a build says how far it is.
+const REPORT: Duration = Duration::from_secs(20);
+
+/// What everything is built from.
+const SOURCES: &[&str] = &["go.mod", "go.sum", "coredns/main.go"];
+
+/// The packages that give the programs: those of the cluster itself, kubectl, names in the cluster, and what installs charts.
+const PACKAGES: &[&str] = &[
+    "k8s.io/kubernetes/cmd/kube-apiserver",
+    "k8s.io/kubernetes/cmd/kube-controller-manager",
+    "k8s.io/kubernetes/cmd/kube-proxy",
+    "k8s.io/kubernetes/cmd/kube-scheduler",
+    "k8s.io/kubernetes/cmd/kubectl",
+    "k8s.io/kubernetes/cmd/kubelet",
+    "getvpn/e2e/cluster/coredns",
+    "helm.sh/helm/v4/cmd/helm",
+];
+
+/// Where the programs are, or will be, in the cache.
+pub(crate) fn directory(place: &Place) -> Result<PathBuf> {
+    let mut inputs = Vec::new();
+    for name in SOURCES {
+        let text = files::read(&Place::source().join(name))?;
+        inputs.extend(text.len().to_be_bytes());
+        inputs.extend(text);
+    }
+    inputs.extend(linker_flags().bytes());
+    inputs.extend(std::env::consts::ARCH.bytes());
+    Ok(place.cached("programs", &inputs))
+}
+
+/// Builds the programs unless they are in the cache; answers their directory.
+/// Fails when Go is missing or too old, or the build fails: with the end of what Go said.
+pub(crate) fn build(place: &Place) -> Result<PathBuf> {
+    let directory = directory(place)?;
+    if is_whole(&directory) {
+        return Ok(directory);
+    }
+    let go = go()?;
+    let parent = place.cache.join("cluster");
+    files::make_directory(&parent)?;
+    let _lock = Lock::acquire(&parent.join("programs.lock"), || {
+        println!("another process builds Kubernetes: waiting for it");
+    })?;
+    if is_whole(&directory) {
+        return Ok(directory);
+    }
+    let part = parent.join("programs.part");
+    if part.exists() {
+        fs::remove_dir_all(&part)?;
+    }
+    fs::create_dir_all(&part)?;
+    compile(&go, &part)?;
+    fs::rename(&part, &directory)
+        .with_context(|| format!("cannot make {}", directory.display()))?;
+    Ok(directory)
+}
+
+fn is_whole(directory: &Path) -> bool {
+    PACKAGES
+        .iter()
+        .all(|package| directory.join(program_of(package)).is_file())
+}
+
+fn compile(go: &Path, into: &Path) -> Result<()> {
+    let start = Instant::now();
+    let names: Vec<&str> = PACKAGES.iter().map(|package| program_of(package)).collect();
+    println!(
+        "Kubernetes: building {} (once; ten to twenty minutes of two cores)",
+        names.join(", ")
+    );
+    run(settings(Command::new(go).args(["mod", "download"])))
+        .context("the Go modules cannot be downloaded")?;
+    let list = run(settings(
+        Command::new(go).args(["list", "-deps"]).args(PACKAGES),
+    ))?;
+    let total = list.lines().count();
+    println!(
+        "Kubernetes: modules are here after {} s; {total} packages to compile",
+        start.elapsed().as_secs()
+    );
+    let mut child = settings(
+        Command::new(go)
+            .args(["build", "-v", "-ldflags", &linker_flags(), "-o"])
+            .arg(format!("{}/", into.display()))
+            .args(PACKAGES),
+    )
+    // A build that is killed leaves its temporary files where the next one clears up.
+    .env("GOTMPDIR", into)
+    .stdin(Stdio::null())
+    .stdout(Stdio::null())
+    .stderr(Stdio::piped())
+    .spawn()
+    .context("cannot start go")?;
+    let done = Arc::new(AtomicUsize::new(0));
+    let reader = child.stderr.take().map(|errors| {
+        let done = Arc::clone(&done);
+        std::thread::spawn(move || {
+            let mut said = String::new();
+            for line in BufReader::new(errors).lines().map_while(Result::ok) {
+                done.fetch_add(1, Ordering::Relaxed);
+                said.push_str(&line);
+                said.push('\n');
+            }
+            said
+        })
+    });
+    let mut next = start + REPORT;
+    let status = loop {
+        if let Some(status) = child.try_wait()? {
+            break status;
+        }
+        if Instant::now() > next {
+            next += REPORT;
+            println!(
+                "Kubernetes: {} s, {} of at most {total} packages compiled",
+                start.elapsed().as_secs(),
+                done.load(Ordering::Relaxed)
+            );
+        }
+        std::thread::sleep(Duration::from_millis(100));
+    };
+    let said = reader
+        .and_then(|reader| reader.join().ok())
+        .unwrap_or_default();
+    if !status.success() {
+        bail!("Kubernetes does not build:\n{}", tail(&said, 20));
+    }
+    println!("Kubernetes: built in {} s", start.elapsed().as_secs());
+    Ok(())
+}
+
+fn linker_flags() -> String {
+    let mut flags = "-s -w".to_owned();
+    let mut numbers = KUBERNETES.trim_start_matches('v').split('.');
+    let major = numbers.next().unwrap_or_default();
+    let minor = numbers.next().unwrap_or_default();
+    for package in [
+        "k8s.io/component-base/version",
+        "k8s.io/client-go/pkg/version",
+    ] {
+        flags.push_str(&format!(
+            " -X {package}.gitVersion={KUBERNETES} -X {package}.gitMajor={major} -X {package}.gitMinor={minor} -X {package}.gitTreeState=clean"
+        ));
+    }
+    // Without these helm takes a cluster that it does not ask for an old one, and refuses our chart.
+    for name in [
+        "internal/version.kubeClientVersion",
+        "pkg/chart/common.k8sVersion",
+        "pkg/chart/v2/lint/rules.k8sVersion",
+    ] {
+        flags.push_str(&format!(
+            " -X helm.sh/helm/v4/{name}Major={major} -X helm.sh/helm/v4/{name}Minor={minor}"
+        ));
+    }
+    flags
+}
+
+/// Static programs whose octets do not depend on where they were built.
+fn settings(command: &mut Command) -> &mut Command {
+    command
+        .current_dir(Place::source())
+        .env("CGO_ENABLED", "0")
+        .env("GOFLAGS", "-mod=readonly -trimpath -buildvcs=false")
+        .env("GOWORK", "off")
+}
+
+/// The program that a package gives.
+fn program_of(package: &str) -> &str {
+    package.rsplit('/').next().unwrap_or(package)
+}
+
+fn go() -> Result<PathBuf> {
+    let (major, minor) = GO;
+    let remedy = format!(
+        "Put `micromamba` on the PATH to download Kubernetes, or Go {major}.{minor} or newer (https://go.dev/dl) to build it"
+    );
+    let Some(go) = find("go") else {
+        bail!("Go is not installed. {remedy}");
+    };
+    let said = run(Command::new(&go).args(["env", "GOVERSION"]))?;
+    match version(&said) {
+        Some(found) if found >= GO => Ok(go),
+        _ => bail!("{} is {}. {remedy}", go.display(), said.trim()),
+    }
+}
+
+/// Major and minor number of `go1.26.8`.
+fn version(text: &str) -> Option<(u32, u32)> {
+    let mut numbers = text.trim().strip_prefix("go")?.split('.');
+    let mut next = || {
+        let mut parts = numbers.next()?.split(|it: char| !it.is_ascii_digit());
+        parts.next()?.parse().ok()
+    };
+    Some((next()?, next()?))
+}
+
+#[cfg(test)]
+mod self_tests {
+    use super::*;
+
+    #[test]
+    fn a_go_release_and_a_candidate_are_compared_by_number() {
+        assert_eq!(version("go1.26.8\n"), Some((1, 26)));
+        assert_eq!(version("go1.25rc1"), Some((1, 25)));
+        assert!(version("go1.9").expect("version") < GO);
+        assert_eq!(version("devel"), None);
+    }
+
+    #[test]
+    fn the_version_in_the_flags_is_the_one_that_the_module_requires() {
+        let module = fs::read_to_string(Place::source().join("go.mod")).expect("go.mod");
+        assert!(module.contains(&format!("k8s.io/kubernetes {KUBERNETES}")));
+        assert!(linker_flags().contains("gitMajor=1 -X k8s.io/component-base/version.gitMinor=34"));
+    }
+
+    #[test]
+    fn the_programs_have_a_directory_that_does_not_change_by_itself() {
+        let place = Place {
+            state: "/s".into(),
+            cache: "/c".into(),
+            port: 1,
+        };
+        let named = directory(&place).expect("sources");
+        assert!(named.starts_with("/c/cluster"));
+        assert_eq!(directory(&place).expect("sources"), named);
+    }
+}

@@ -1,0 +1,153 @@
+//! Compares the interfaces of each release, as recorded in `e2e/releases`, with those of this build.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+
+/// Objects whose keys are data and not part of an interface.
+const FREE_FORM: [&str; 3] = ["annotations", "labels", "managedFields"];
+
+/// Returns the directory of each release. Its name is the commit.
+pub fn releases() -> Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(root())?.map(|entry| Ok(entry?.path()));
+    let mut releases = entries.collect::<Result<Vec<_>>>()?;
+    releases.retain(|path| path.is_dir());
+    releases.sort();
+    ensure!(!releases.is_empty(), "no release is recorded");
+    Ok(releases)
+}
+
+/// Returns the commit of the release that `cargo xtask test-upgrade --record` is recording.
+pub fn recording() -> Option<String> {
+    std::env::var("GETVPN_RECORD").ok()
+}
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
+}
+
+/// What a build offers: one line for each exit code, JSON path, option or other name.
+#[derive(Debug, Default)]
+pub struct Interface(BTreeSet<String>);
+
+impl Interface {
+    pub fn add(&mut self, line: String) {
+        self.0.insert(line);
+    }
+
+    /// Adds a command's exit code and, if its output is JSON, the path and type of every value.
+    pub fn add_command(&mut self, command: &str, code: i32, output: &str) {
+        self.add(format!("{command}: exits {code}"));
+        if let Ok(value) = serde_json::from_str(output) {
+            self.add_paths(&format!("{command}: "), &value);
+        }
+    }
+
+    fn add_paths(&mut self, path: &str, value: &Value) {
+        match value {
+            // For jq and most other readers, null is the same as no field.
+            Value::Null => {}
+            Value::Bool(_) => self.add(format!("{path} is a boolean")),
+            Value::Number(_) => self.add(format!("{path} is a number")),
+            Value::String(_) => self.add(format!("{path} is a string")),
+            Value::Array(items) => {
+                for item in items {
+                    self.add_paths(&format!("{path}[]"), item);
+                }
+            }
+            Value::Object(fields) => {
+                for (name, field) in fields {
+                    if !FREE_FORM.contains(&name.as_str()) {
+                        self.add_paths(&format!("{path}.{name}"), field);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Fails unless this has every line of the file `name` of every release. While a release is being recorded, writes the
+    /// file instead.
+    pub fn check(&self, name: &str) -> Result<()> {
+        if let Some(commit) = recording() {
+            let text: String = self.0.iter().map(|line| format!("{line}\n")).collect();
+            return Ok(fs::write(root().join(commit).join(name), text)?);
+        }
+        let changes = fs::read_to_string(root().join("changes.txt"))?;
+        for release in releases()? {
+            let file = release.join(name);
+            let recorded = fs::read_to_string(&file).with_context(|| file.display().to_string())?;
+            let missing = self.missing(&recorded, &changes);
+            ensure!(
+                missing.is_empty(),
+                "this build lacks {} lines of {}:\n{}",
+                missing.len(),
+                file.display(),
+                missing.join("\n")
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the recorded lines that this lacks. A change `OLD => NEW` accepts lines that start with `NEW` instead of `OLD`.
+    fn missing<'a>(&self, recorded: &'a str, changes: &str) -> Vec<&'a str> {
+        let changes: Vec<_> = changes
+            .lines()
+            .filter_map(|line| line.split_once(" => "))
+            .collect();
+        let is_changed = |line: &str| {
+            changes.iter().any(|(old, new)| {
+                line.strip_prefix(old)
+                    .is_some_and(|rest| self.0.contains(&format!("{new}{rest}")))
+            })
+        };
+        recorded
+            .lines()
+            .filter(|line| !self.0.contains(*line) && !is_changed(line))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RECORDED: &str = "list: exits 0\nlist: [].id is a number\nlist: [].name is a string\n";
+
+    fn missing(code: i32, output: &str, changes: &str) -> Vec<&'static str> {
+        let mut interface = Interface::default();
+        interface.add_command("list", code, output);
+        interface.missing(RECORDED, changes)
+    }
+
+    #[test]
+    fn an_addition_passes_and_a_removed_path_another_type_or_another_exit_code_fails() {
+        assert_eq!(
+            missing(0, r#"[{"id": 1, "name": "a", "new": 2}]"#, ""),
+            [""; 0]
+        );
+        assert_eq!(
+            missing(0, r#"[{"id": 1}]"#, ""),
+            ["list: [].name is a string"]
+        );
+        assert_eq!(
+            missing(0, r#"[{"id": "1", "name": "a"}]"#, ""),
+            ["list: [].id is a number"]
+        );
+        assert_eq!(
+            missing(2, r#"[{"id": 1, "name": "a"}]"#, ""),
+            ["list: exits 0"]
+        );
+    }
+
+    #[test]
+    fn a_listed_change_passes_only_if_its_replacement_exists() {
+        let change = "list: [] => list: .items[]";
+        assert_eq!(
+            missing(0, r#"{"items": [{"id": 1}]}"#, change),
+            ["list: [].name is a string"]
+        );
+    }
+}

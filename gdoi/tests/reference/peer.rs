@@ -1,0 +1,123 @@
+//! `peer.py` as key server and as member, through several rekeys.
+
+use gdoi::crypto::{Encoding, HashAlgorithm, SignatureForm};
+use gdoi::push::sender::PushMessage;
+use gdoi::wire::{Delete, GroupPolicy, KeyDownload};
+use gikev2::wire::{RekeySpi, Spi};
+use nix::sys::signal::{Signal, kill};
+
+use crate::key_server::KeyServer;
+use crate::member::Member;
+use crate::network::{MEMBER, Network, SERVER};
+use crate::{GROUP, PRE_SHARED_KEY, group};
+
+#[test]
+#[ignore = "needs root and python3-cryptography"]
+fn our_member_registers_with_its_key_server_and_takes_every_rekey() {
+    let network = Network::new();
+    let port = network.port(MEMBER);
+    let arguments = ["key-server", &SERVER.to_string(), "1", "gcm"];
+    let server = network.start(SERVER, "peer.py", &arguments);
+    let mut member = Member::new(port);
+    member.run("registration", |member| member.registration.is_some());
+    let registration = member.registration.as_ref().expect("it is there");
+    assert_eq!(registration.policy.teks.len(), 1);
+    assert_eq!(
+        registration.keys.sender_ids.as_ref().map(|ids| ids.bits),
+        Some(16)
+    );
+
+    // TEKs, then a new KEK, then a TEK under that.
+    let first = registration.policy.kek.as_ref().expect("a KEK").spi;
+    member.run("TEK under a new KEK", |member| {
+        let new = |rekey: &gdoi::push::receiver::Accepted| {
+            rekey.spi != first && !rekey.keys.teks.is_empty()
+        };
+        member.rekeys.iter().any(new)
+    });
+    assert!(member.rekeys.iter().any(|it| it.new_kek.is_some()));
+    // When it ends, it deletes every TEK.
+    kill(server.id(), Signal::SIGTERM).expect("our own program");
+    member.run("deletion", |member| {
+        let last = member.rekeys.last();
+        last.is_some_and(|last| last.deletes.all_teks)
+    });
+    let log = server.log();
+    assert!(log.contains("acknowledgement: good"), "{log}");
+    assert!(!log.contains("BAD"), "{log}");
+}
+
+#[test]
+#[ignore = "needs root and python3-cryptography"]
+fn its_member_registers_with_our_key_server_and_takes_rekeys_in_every_form() {
+    let serve = |hash: HashAlgorithm, encoding: Encoding| {
+        let network = Network::new();
+        let form = SignatureForm { hash, encoding };
+        let mut server = KeyServer::new(network.port(SERVER), form);
+        let key = std::str::from_utf8(PRE_SHARED_KEY).expect("text");
+        let [own, other, group] = [MEMBER.to_string(), SERVER.to_string(), GROUP.to_string()];
+        let member = network.start(MEMBER, "peer.py", &["member", &own, &other, &group, key]);
+        server.serve("registration", |_| member.log().contains("\nregistered\n"));
+        assert_eq!(server.registered, [1]);
+        rekey(&mut server, hash);
+        let log = member.log();
+        let hash = format!("{hash:?}").to_lowercase();
+        for expected in [
+            format!("{hash} {encoding:?}: good"),
+            format!("KEK {}", "4e".repeat(16)),
+            "TEK 00001002".to_owned(),
+            format!("deleted {:08x}", group::TEK.0),
+        ] {
+            assert!(
+                log.contains(&expected),
+                "{form:?}: no {expected:?} in {log}"
+            );
+        }
+        assert!(!log.contains("BAD"), "{form:?}: {log}");
+    };
+    std::thread::scope(|scope| {
+        for (hash, encoding) in [
+            (HashAlgorithm::Sha256, Encoding::DigestInfo),
+            (HashAlgorithm::Sha256, Encoding::BareHash),
+            (HashAlgorithm::Sha1, Encoding::DigestInfo),
+        ] {
+            scope.spawn(move || serve(hash, encoding));
+        }
+    });
+}
+
+/// A TEK, a new KEK, a TEK under that, and the end of the first TEK: each acknowledged.
+fn rekey(server: &mut KeyServer, hash: HashAlgorithm) {
+    let new = RekeySpi([0x4e; 16]);
+    let tek = |spi| {
+        let policy = GroupPolicy {
+            teks: vec![group::tek_policy(spi)],
+            ..GroupPolicy::default()
+        };
+        let keys = KeyDownload {
+            teks: vec![group::tek_keys(spi)],
+            ..KeyDownload::default()
+        };
+        (policy, keys)
+    };
+    let (policy, keys) = tek(Spi(0x1001));
+    server.push_keys(&group::kek(group::KEK), 1, &policy, &keys);
+    let policy = GroupPolicy {
+        kek: Some(group::kek_policy(new, hash)),
+        ..GroupPolicy::default()
+    };
+    let keys = KeyDownload {
+        kek: Some(group::kek_keys(new, true)),
+        ..KeyDownload::default()
+    };
+    server.push_keys(&group::kek(group::KEK), 2, &policy, &keys);
+    let (policy, keys) = tek(Spi(0x1002));
+    server.push_keys(&group::kek(new), 1, &policy, &keys);
+    let deletes = [Delete::Teks(vec![group::TEK])];
+    let message = PushMessage {
+        sequence: 2,
+        deletes: &deletes,
+        update: None,
+    };
+    server.push(&group::kek(new), &message);
+}

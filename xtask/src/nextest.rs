@@ -1,0 +1,225 @@
+//! Runs tests with cargo-nextest, and counts each as passed, failed or skipped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use e2e_cluster::files;
+use serde_json::Value;
+
+use crate::stage::{Run, at_idle_priority};
+use crate::workspace::{self, cargo};
+use crate::{conformance, programs, root, tools};
+
+/// The variable with the seed of property tests.
+const PROPERTY_SEED: &str = "PROPTEST_RNG_SEED";
+
+/// Built tests. Running them does not start cargo, so it does not wait for another build.
+pub(crate) struct Nextest<'a> {
+    run: &'a Run,
+    program: PathBuf,
+    /// The reasons of `#[ignore]`, by function name.
+    reasons: BTreeMap<String, String>,
+}
+
+/// One invocation of nextest.
+pub(crate) struct Stage {
+    name: String,
+    /// A nextest filterset.
+    filter: String,
+    threads: u8,
+    idle: bool,
+    environment: Vec<(&'static str, std::ffi::OsString)>,
+}
+
+impl Stage {
+    pub(crate) fn new(name: &str, filter: &str, threads: u8) -> Self {
+        Self {
+            name: name.to_owned(),
+            filter: filter.to_owned(),
+            threads,
+            idle: false,
+            environment: Vec::new(),
+        }
+    }
+
+    pub(crate) fn env(mut self, name: &'static str, value: impl Into<std::ffi::OsString>) -> Self {
+        self.environment.push((name, value.into()));
+        self
+    }
+
+    pub(crate) fn at_idle_priority(mut self) -> Self {
+        self.idle = true;
+        self
+    }
+}
+
+impl<'a> Nextest<'a> {
+    /// Builds the programs and all tests. Returns `None` if that fails.
+    pub(crate) fn build(run: &'a Run) -> Result<Option<Self>> {
+        let program = tools::nextest()?;
+        let mut build = cargo();
+        build.args(["build", "--workspace", "--all-targets", "--locked"]);
+        if !run.check("build", &build)? {
+            return Ok(None);
+        }
+        let metadata = ["metadata", "--format-version=1", "--locked", "--no-deps"];
+        files::write(
+            &run.file("metadata", "json"),
+            processes::run(cargo().args(metadata))?,
+        )?;
+        let mut list = workspace::outside_of_cargo(Command::new(&program));
+        list.args([
+            "nextest",
+            "list",
+            "--workspace",
+            "--locked",
+            "--list-type=binaries-only",
+            "--message-format=json",
+        ]);
+        files::write(&run.file("binaries", "json"), processes::run(&mut list)?)?;
+        let reasons = conformance::ignore_reasons()?;
+        Ok(Some(Self {
+            run,
+            program,
+            reasons,
+        }))
+    }
+
+    /// Runs the tests of a stage, the ignored ones too. Without root, it skips those that need it. Returns whether none failed.
+    pub(crate) fn run(&self, stage: &Stage) -> Result<bool> {
+        let mut pending = self.list(stage)?;
+        let mut filter = format!("({})", stage.filter);
+        for test in pending.extract_if(.., |test| !programs::is_root() && self.needs_root(test)) {
+            self.run
+                .skip_test(&test, self.reason(&test).unwrap_or_default());
+            let (_, name) = test.split_once('$').context("a test without a binary")?;
+            filter.push_str(&format!(" - test(={name})"));
+        }
+        if pending.is_empty() {
+            return Ok(true);
+        }
+
+        let mut command = self.command("run", &filter);
+        command.args([
+            "--message-format=libtest-json",
+            "--test-threads",
+            &stage.threads.to_string(),
+        ]);
+        command.env("NEXTEST_EXPERIMENTAL_LIBTEST_JSON", "1");
+        command.env("GETVPN_BIN_DIR", workspace::development_directory());
+        // The same cases in every run, so that only a change can change the result. Plain `cargo test` draws new ones.
+        if std::env::var_os(PROPERTY_SEED).is_none() {
+            command.env(PROPERTY_SEED, "9838");
+        }
+        command.envs(stage.environment.iter().cloned());
+        if stage.idle {
+            command = at_idle_priority(&command);
+        }
+        let ok = self.run.execute(&stage.name, &command, "json")?;
+        let events = files::read_text(&self.run.file(&stage.name, "json"))?;
+        let results = results(&events, &pending);
+        for (test, passed) in &results {
+            self.run.count_test(test, *passed);
+        }
+        if !ok && results.values().all(|passed| *passed) {
+            self.run.count(&stage.name, false);
+        }
+        Ok(ok)
+    }
+
+    /// Counts all tests of a stage as skipped.
+    pub(crate) fn skip(&self, stage: &Stage, reason: &str) -> Result<()> {
+        for test in self.list(stage)? {
+            self.run.skip_test(&test, reason);
+        }
+        Ok(())
+    }
+
+    /// Returns the tests of a stage, named as in nextest's events: `package::binary$module::function`.
+    fn list(&self, stage: &Stage) -> Result<BTreeSet<String>> {
+        let list = processes::run(
+            self.command("list", &stage.filter)
+                .arg("--message-format=json"),
+        )?;
+        let list: Value = serde_json::from_str(&list)?;
+        let mut tests = BTreeSet::new();
+        for suite in list["rust-suites"]
+            .as_object()
+            .context("nextest lists no suites")?
+            .values()
+        {
+            let [package, binary] =
+                ["package-name", "binary-name"].map(|key| suite[key].as_str().unwrap_or_default());
+            for (name, case) in suite["testcases"].as_object().into_iter().flatten() {
+                if case["filter-match"]["status"] == "matches" {
+                    tests.insert(format!("{package}::{binary}${name}"));
+                }
+            }
+        }
+        ensure!(
+            !tests.is_empty(),
+            "{}: no test matches `{}`",
+            stage.name,
+            stage.filter
+        );
+        Ok(tests)
+    }
+
+    fn command(&self, action: &str, filter: &str) -> Command {
+        let mut command = Command::new(&self.program);
+        command
+            .current_dir(root())
+            .args(["nextest", action, "--run-ignored=all", "-E", filter]);
+        command
+            .arg("--cargo-metadata")
+            .arg(self.run.file("metadata", "json"));
+        command
+            .arg("--binaries-metadata")
+            .arg(self.run.file("binaries", "json"));
+        command
+    }
+
+    fn reason(&self, test: &str) -> Option<&str> {
+        self.reasons
+            .get(conformance::function_name(test))
+            .map(String::as_str)
+    }
+
+    fn needs_root(&self, test: &str) -> bool {
+        self.reason(test)
+            .is_some_and(|reason| reason.starts_with("needs root"))
+    }
+}
+
+/// Returns whether each expected test passed, from nextest's events. A test without a result has failed.
+fn results<'a>(events: &str, expected: &'a BTreeSet<String>) -> BTreeMap<&'a str, bool> {
+    let events = events
+        .lines()
+        .filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let passed: BTreeSet<String> = events
+        .filter(|event| event["type"] == "test" && event["event"] == "ok")
+        .filter_map(|event| Some(event["name"].as_str()?.to_owned()))
+        .collect();
+    expected
+        .iter()
+        .map(|test| (test.as_str(), passed.contains(test)))
+        .collect()
+}
+
+#[cfg(test)]
+mod self_tests {
+    use super::*;
+
+    #[test]
+    fn only_a_test_that_reports_success_has_passed() {
+        let events = r#"{"type":"test","event":"ok","name":"a"}
+            {"type":"test","event":"failed","name":"b"}
+            {"type":"test","event":"ignored","name":"c"}
+            {"type":"test","event":"started","name":"d"}"#;
+        let expected = ["a", "b", "c", "d", "e"].map(String::from).into();
+        let passed = Vec::from_iter(results(events, &expected).into_values());
+        assert_eq!(passed, [true, false, false, false, false]);
+    }
+}
