@@ -1,4 +1,4 @@
-# Publishes a version as a release of the repository that this runs in, when a tag such as v0.1.0 is pushed.
+# Publishes a version as a release of the repository that this runs in, when a tag such as v0.2.0 is pushed.
 name: Release
 
 on:
@@ -6,46 +6,80 @@ on:
     tags: ["v*"]
 
 permissions:
-  contents: write
+  contents: read
 
 jobs:
-  release:
+  test:
+    uses: ./.github/workflows/test.yml
+
+  build:
     runs-on: ubuntu-24.04
-    container: debian:12
+    # The upgrade test runs a cluster.
+    container:
+      image: debian:12
+      options: --privileged --init --cgroupns=host --volume /lib/modules:/lib/modules:ro
     timeout-minutes: 300
     steps:
-      - name: Programs that a plain Debian lacks
-        run: |
-          apt-get update
-          apt-get install --yes --no-install-recommends binutils ca-certificates curl gcc gh git libc6-dev
+      - run: apt-get update && apt-get install --yes --no-install-recommends ca-certificates git
       - uses: actions/checkout@v4
-      - uses: actions/setup-go@v5
         with:
-          go-version-file: e2e/cluster/go.mod
-          cache: false
-      - name: Rust, with the toolchain of the repository
-        run: |
-          curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --default-toolchain none
-          "$HOME/.cargo/bin/rustup" toolchain install
-          echo "$HOME/.cargo/bin" >> "$GITHUB_PATH"
-          # The checkout belongs to another user, and the programs name its commit.
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Helm, in the version of the tests
-        run: go build -o /usr/local/bin/helm helm.sh/helm/v4/cmd/helm
-        working-directory: e2e/cluster
+          # The upgrade test builds earlier releases from their commits.
+          fetch-depth: 0
+      - uses: ./.github/actions/setup
+      - run: xtask/setup --tests && xtask/setup --release
+      - run: cargo xtask advisories
       - name: Build
         run: |
-          xtask/setup
-          xtask/setup --release
+          cargo xtask cluster build
           cargo xtask release --profile dist --arch amd64 --arch arm64 \
             --source "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" \
             --published-at "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
-      - name: Publish
-        env:
-          GH_REPO: ${{ github.repository }}
-          GH_TOKEN: ${{ github.token }}
-        run: |
           # The tag must be the version of the sources.
           test -f "target/release-artefacts/getvpn-${GITHUB_REF_NAME#v}.tgz"
-          gh release create "$GITHUB_REF_NAME" --title "$GITHUB_REF_NAME" --notes-file CHANGELOG.md \
-            target/release-artefacts/*
+      - run: cargo xtask test-upgrade --files target/release-artefacts
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: target/release-artefacts
+
+  demo:
+    needs: build
+    strategy:
+      matrix:
+        include:
+          - { arch: amd64, runner: ubuntu-24.04 }
+          - { arch: arm64, runner: ubuntu-24.04-arm }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+          path: target/release-artefacts
+      - name: Allow user namespaces, which Ubuntu restricts
+        run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - name: Run the demo with the packaged programs
+        run: |
+          rustup toolchain install
+          xtask/setup
+          mkdir target/packaged
+          for archive in target/release-artefacts/*-linux-${{ matrix.arch }}.tar.gz; do
+            tar -xzf "$archive" -C target/packaged
+          done
+          cargo xtask demo --programs target/packaged
+
+  publish:
+    needs: [test, build, demo]
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with:
+          name: release
+          path: target/release-artefacts
+      - env:
+          GH_TOKEN: ${{ github.token }}
+        run: gh release create "$GITHUB_REF_NAME" --title "$GITHUB_REF_NAME" --notes-file CHANGELOG.md target/release-artefacts/*
