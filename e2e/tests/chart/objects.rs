@@ -81,6 +81,7 @@ fn by_default_the_images_are_those_the_operator_itself_would_choose() {
         let found = words[place].as_str().is_some_and(|it| it.starts_with(word));
         assert!(found, "overlays replace {word} at place {place}: {words}");
     }
+    runtime::version::set(Some(env!("CARGO_PKG_VERSION")), None);
     let own = Arguments::parse_from(["operator"]);
     assert_eq!(given.key_server_image, own.key_server_image);
     assert_eq!(given.sidecar_image, own.sidecar_image);

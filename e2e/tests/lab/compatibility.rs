@@ -84,6 +84,7 @@ impl Drop for Cleanup {
 fn run(line: &str, server: u8) -> (i32, String) {
     let curl = "lab exec core -- curl -sk --cert LAB/admin/admin.pem --key LAB/admin/admin.key";
     let line = line
+        .replace("lab ping", "lab ping --wait 10")
         .replace(
             "API ",
             &format!("{curl} https://172.20.{server}.2:9444/v1/"),

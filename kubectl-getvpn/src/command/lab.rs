@@ -45,6 +45,8 @@ fn dispatch(command: LabCommand, output: Output) -> Result<ExitCode, LabError> {
             keep,
         } => {
             let name = name.map(|name| name.parse::<LabName>()).transpose()?;
+            // Before there is a second thread. `up` reports a failure, after it has validated the files.
+            let _ = preflight::become_root();
             let mut progress = Progress::visible();
             interrupt::defer()?;
             let options = UpOptions {

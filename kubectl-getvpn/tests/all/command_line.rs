@@ -196,11 +196,24 @@ fn a_wrong_command_line_is_a_usage_error() {
         &["lab", "ping", "m-1", "m-2", "--all"],
         &["lab", "capture", "--seconds", "0"],
         &["lab", "status", "-o", "xml"],
-        &["version", "-o", "json"],
     ] {
         let (code, _, errors) = run(arguments);
         assert_eq!(code, 2, "{arguments:?}: {errors}");
     }
+}
+
+#[test]
+fn version_and_explain_print_json() {
+    let json = |arguments: &[&str]| -> serde_json::Value {
+        let (_, output, errors) = run(&[arguments, &["-o", "json"]].concat());
+        serde_json::from_str(&output).expect(&errors)
+    };
+    assert_eq!(json(&["version"])["version"], runtime::version::number());
+    let file = example("quickstart.yaml").display().to_string();
+    let explained = json(&["explain", "-f", &file, "10.1.1.2", "10.1.2.2"]);
+    assert_eq!(explained[0]["groups"][0], "branch");
+    let result = explained[0]["result"].as_str().expect("a result");
+    assert!(result.contains("encrypts it"), "{result}");
 }
 
 #[test]
