@@ -313,6 +313,7 @@ mod self_tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs Debian with the packages of `xtask/setup`"]
     fn images_have_the_authorities_that_debian_ships_and_none_of_this_machine() {
         let all = String::from_utf8(authorities().expect("ca-certificates is installed"));
         let all = all.expect("PEM");
@@ -326,6 +327,7 @@ mod self_tests {
     }
 
     #[test]
+    #[ignore = "needs Debian with the packages of `xtask/setup`"]
     fn a_program_comes_with_the_libraries_that_its_loader_opens_and_with_their_packages() {
         let system = System::of(Architecture::own().expect("known")).expect("this machine");
         let program = find("sh").expect("a shell");

@@ -218,6 +218,7 @@ mod self_tests {
     }
 
     #[test]
+    #[ignore = "needs Debian with the packages of `xtask/setup`"]
     fn an_image_says_which_packages_are_in_it_and_holds_all_licences() {
         let programs = tempfile::tempdir().expect("a directory");
         std::fs::copy("/bin/true", programs.path().join("gm-sidecar")).expect("a program");

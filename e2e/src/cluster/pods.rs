@@ -60,7 +60,7 @@ impl PodNetwork {
     pub fn of(cluster: &Cluster, namespace: &str, pod: &str) -> Result<Self> {
         let object = cluster.json(&["-n", namespace, "pod", pod])?;
         let process = pod_process(&object, None)?;
-        let name = format!("e2e-{namespace}-{pod}");
+        let name = format!("e2e-{}-{namespace}-{pod}", cluster.place.name());
         let path = Path::new("/run/netns").join(&name);
         fs::create_dir_all("/run/netns")?;
         // What a test that was killed has left.

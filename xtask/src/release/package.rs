@@ -148,6 +148,7 @@ mod self_tests {
     }
 
     #[test]
+    #[ignore = "needs Debian with the packages of `xtask/setup`"]
     fn a_package_has_the_program_that_its_unit_starts_and_overwrites_no_configuration() {
         for recipe in &PACKAGES {
             let (_place, files) = packed(recipe);
