@@ -153,7 +153,8 @@ impl Cluster {
         limit: Duration,
         look: impl FnMut() -> Result<Option<T>>,
     ) -> Result<T> {
-        crate::waiting::wait_for(what, limit, Duration::from_millis(200), look)
+        // Each look starts kubectl, which takes CPU time from the cluster.
+        crate::waiting::wait_for(what, limit, Duration::from_millis(500), look)
     }
 }
 

@@ -1,11 +1,11 @@
 //! `cargo xtask test`: everything that must hold before a change lands.
 //!
-//! Most lab and cluster tests wait most of the time. So after the build, three sequences run at the same time: the tests of the
-//! main cluster, the other tests, and the checks that only compute, at idle priority.
+//! Tests that keep both cores busy run one stage after the other, because they time out when they compete. The checks that
+//! only compute run beside them at idle priority.
 
 use std::process::Command;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use e2e_cluster::place::Place;
 use e2e_cluster::programs::Versions;
 
@@ -24,6 +24,9 @@ const CHART: &str = "binary_id(e2e::chart)";
 const LAB: &str = "binary_id(e2e::lab) - test(/^alone::/)";
 const LAB_ALONE: &str = "binary_id(e2e::lab) & test(/^alone::/)";
 const CLUSTER: &str = "binary_id(e2e::cluster) - test(/^upgrade::/)";
+/// Cluster tests that break or replace parts that all use, that measure, or that read what the others did.
+const EXCLUSIVE: &str = "binary_id(e2e::cluster) & (test(/^(disruption|node_failures|uninstallation)::/) \
+    | test(/the_webhook_answers_quickly|key_servers_come_go|the_operator_used_every_right/))";
 const UNIT: &str = "not binary_id(/^e2e::(pages|worlds|chart|lab|cluster)$/)";
 
 /// Unit tests that run again with a real API server, which must agree with them.
@@ -133,6 +136,21 @@ fn has_micromamba() -> bool {
     processes::find("micromamba").is_some()
 }
 
+/// Calls both functions at the same time.
+fn beside(
+    first: impl FnOnce() -> Result<()> + Send,
+    second: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    std::thread::scope(|scope| {
+        let first = scope.spawn(first);
+        let second = second();
+        first
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            .and(second)
+    })
+}
+
 struct Tests<'a> {
     run: &'a Run,
     nextest: Nextest<'a>,
@@ -142,22 +160,27 @@ struct Tests<'a> {
 impl Tests<'_> {
     fn run(&self) -> Result<()> {
         if self.wants(Part::Static) {
+            self.run.call("layers", layers::run);
+            self.run.call("conformance page", conformance::check_page);
             // This rewrites files of the chart for a moment, so nothing may run beside it.
             self.run.call("generated files", generate::check);
         }
         if self.wants(Part::Cluster) && programs::is_root() {
             self.run.call("images", || images::pack_all("dev"));
         }
-        std::thread::scope(|scope| {
-            let sequences = [Self::main_cluster, Self::other_tests, Self::computations];
-            let threads = sequences.map(|sequence| scope.spawn(move || sequence(self)));
-            threads
-                .into_iter()
-                .try_for_each(|thread| match thread.join() {
-                    Ok(result) => result,
-                    Err(_) => bail!("a sequence of tests panicked"),
-                })
-        })?;
+        beside(
+            || self.computations(),
+            || {
+                if self.wants(Part::Unit) {
+                    self.nextest.run(&Stage::new("unit tests", UNIT, 6))?;
+                }
+                if self.wants(Part::Cluster) {
+                    self.cluster_and_lab_tests()
+                } else {
+                    self.lab_tests()
+                }
+            },
+        )?;
         if self.wants(Part::Lab) {
             self.nextest
                 .run(&Stage::new("lab tests that measure", LAB_ALONE, 1))?;
@@ -169,60 +192,71 @@ impl Tests<'_> {
         self.parts.contains(&part)
     }
 
-    fn main_cluster(&self) -> Result<()> {
-        if self.wants(Part::Cluster) {
-            self.on_cluster("plain", &[], vec![Stage::new("cluster tests", CLUSTER, 4)])?;
-        }
-        Ok(())
-    }
-
-    fn other_tests(&self) -> Result<()> {
-        if self.wants(Part::Unit) {
-            self.nextest.run(&Stage::new("unit tests", UNIT, 6))?;
-        }
+    fn lab_tests(&self) -> Result<()> {
         if self.wants(Part::Lab) {
             self.nextest.run(&Stage::new("lab tests", LAB, 4))?;
         }
-        if self.wants(Part::Cluster) {
-            let cloud = vec![
-                Stage::new("validation rules on the API server", VALIDATION_RULES, 1),
-                Stage::new("cluster tests as in a cloud", EVERY_CLUSTER, 4),
-            ];
-            self.on_cluster("cloud", &[], cloud)?;
-            let oldest = has_micromamba().then_some("--oldest");
-            if oldest.is_none() {
-                self.run
-                    .skip("the oldest supported Kubernetes needs micromamba");
-            }
-            let hardened = Stage::new("cluster tests when hardened", EVERY_CLUSTER, 4);
-            self.on_cluster("hardened", oldest.as_slice(), vec![hardened])?;
-        }
         Ok(())
     }
 
-    /// Creates a cluster, installs getvpn, runs the stages and removes the cluster.
-    fn on_cluster(&self, like: &str, options: &[&str], stages: Vec<Stage>) -> Result<()> {
+    fn cluster_and_lab_tests(&self) -> Result<()> {
+        self.on_cluster("plain", &[], |run| {
+            run(Stage::new(
+                "cluster tests",
+                &format!("{CLUSTER} - ({EXCLUSIVE})"),
+                4,
+            ))?;
+            // The exclusive tests wait most of the time.
+            beside(
+                || run(Stage::new("exclusive cluster tests", EXCLUSIVE, 1)),
+                || self.lab_tests().and_then(|()| self.other_clusters()),
+            )
+        })
+    }
+
+    fn other_clusters(&self) -> Result<()> {
+        self.on_cluster("cloud", &[], |run| {
+            run(Stage::new(
+                "validation rules on the API server",
+                VALIDATION_RULES,
+                1,
+            ))?;
+            run(Stage::new("cluster tests as in a cloud", EVERY_CLUSTER, 4))
+        })?;
+        let oldest = has_micromamba().then_some("--oldest");
+        if oldest.is_none() {
+            self.run
+                .skip("the oldest supported Kubernetes needs micromamba");
+        }
+        self.on_cluster("hardened", oldest.as_slice(), |run| {
+            run(Stage::new("cluster tests when hardened", EVERY_CLUSTER, 4))
+        })
+    }
+
+    /// Creates a cluster, installs getvpn, calls `tests` and removes the cluster. The argument of `tests` runs a stage on the
+    /// cluster, or counts it as skipped if there is none.
+    fn on_cluster(
+        &self,
+        like: &str,
+        options: &[&str],
+        tests: impl FnOnce(&(dyn Fn(Stage) -> Result<()> + Sync)) -> Result<()>,
+    ) -> Result<()> {
         if !programs::is_root() {
-            return stages
-                .iter()
-                .try_for_each(|stage| self.nextest.skip(stage, "needs root for a cluster"));
+            return tests(&|stage| self.nextest.skip(&stage, "needs root for a cluster"));
         }
         let own = Own::new(&format!("getvpn-tests-{like}"))?;
         own.remove_after(self.run, || {
             let up = own.xtask(&[&["up", "--like", like], options].concat());
-            let ready = self.run.check(&format!("create the {like} cluster"), &up)?
-                && self.run.check(
-                    &format!("install on the {like} cluster"),
-                    &own.xtask(&["install", "--packed"]),
-                )?;
-            for stage in stages {
-                if ready {
-                    self.nextest.run(&own.connect(stage)?)?;
-                } else {
-                    self.nextest.skip(&stage, "the cluster did not start")?;
-                }
+            let install = own.xtask(&["install", "--packed"]);
+            if self.run.check(&format!("create the {like} cluster"), &up)?
+                && self
+                    .run
+                    .check(&format!("install on the {like} cluster"), &install)?
+            {
+                tests(&|stage| self.nextest.run(&own.connect(stage)?).map(drop))
+            } else {
+                tests(&|stage| self.nextest.skip(&stage, "the cluster did not start"))
             }
-            Ok(())
         })
     }
 
@@ -237,8 +271,6 @@ impl Tests<'_> {
                 .map(drop)
         };
         if self.wants(Part::Static) {
-            self.run.call("layers", layers::run);
-            self.run.call("conformance page", conformance::check_page);
             check("format", cargo().args(["fmt", "--all", "--check"]))?;
             let lints = [
                 "clippy",

@@ -6,15 +6,7 @@ use std::process::Command;
 use anyhow::Result;
 
 use crate::place::Place;
-use crate::shape::Shape;
-
-/// Returns the directory with the programs of the cluster at `place`, or of a default one if none runs.
-pub(crate) fn directory(place: &Place) -> Result<PathBuf> {
-    Shape::read(place)?
-        .unwrap_or_default()
-        .versions
-        .directory(place)
-}
+use crate::programs::directory;
 
 /// The kubectl of the cluster's own version, in the cache.
 pub fn program(place: &Place) -> Result<PathBuf> {

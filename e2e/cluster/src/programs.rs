@@ -18,6 +18,17 @@ pub enum Versions {
     Oldest,
 }
 
+/// Returns the directory with the programs of the cluster at `place`, or of a default one if none runs.
+pub(crate) fn directory(place: &Place) -> Result<PathBuf> {
+    #[derive(Default, Deserialize)]
+    struct Described {
+        #[serde(default)]
+        versions: Versions,
+    }
+    let described: Described = place.description()?.unwrap_or_default();
+    described.versions.directory(place)
+}
+
 impl Versions {
     fn packages(self) -> Packages<'static> {
         Packages(match self {

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 
 use crate::files;
-use crate::kubectl::{self, kubectl};
+use crate::kubectl::kubectl;
 use crate::like::Like;
 use crate::lock::Lock;
 use crate::machine::{Machine, spawn};
 use crate::network::{PodNetwork, connect_control, connect_node, unplug_node, write_resolver};
 use crate::place::Place;
-use crate::programs::Versions;
+use crate::programs::{self, Versions};
 use crate::record::{Process, Records};
 use crate::shape::Shape;
 use crate::{
@@ -100,7 +100,8 @@ pub fn up(place: &Place, options: &UpOptions) -> Result<()> {
     for name in shape.machines() {
         programs_of(place, &mut records, shape, &name, start)?;
     }
-    let images = standard_images::pack(place, &pause, &kubectl::directory(place)?.join("coredns"))?;
+    let images =
+        standard_images::pack(place, &pause, &programs::directory(place)?.join("coredns"))?;
     for image in images {
         load::load(place, &image)?;
     }
@@ -174,7 +175,7 @@ fn machines(place: &Place, records: &mut Records, shape: Shape) -> Result<()> {
 
 fn machine(place: &Place, records: &mut Records, name: &str) -> Result<Machine> {
     let pause = standard_images::pause_program(place)?;
-    let programs = kubectl::directory(place)?;
+    let programs = programs::directory(place)?;
     let visible = [&place.state, pause.parent().unwrap_or(&pause), &programs];
     let machine = Machine::start(place, records, name, &pause, &visible)?;
     names::give(place, &machine)?;
