@@ -24,9 +24,9 @@ const CHART: &str = "binary_id(e2e::chart)";
 const LAB: &str = "binary_id(e2e::lab) - test(/^alone::/)";
 const LAB_ALONE: &str = "binary_id(e2e::lab) & test(/^alone::/)";
 const CLUSTER: &str = "binary_id(e2e::cluster) - test(/^upgrade::/)";
-/// Cluster tests that break or replace parts that all use, that measure, or that read what the others did.
+/// Cluster tests that break or replace parts that all use, or that read what the others did.
 const EXCLUSIVE: &str = "binary_id(e2e::cluster) & (test(/^(disruption|node_failures|uninstallation)::/) \
-    | test(/the_webhook_answers_quickly|key_servers_come_go|the_operator_used_every_right/))";
+    | test(/key_servers_come_go|the_operator_used_every_right/))";
 const UNIT: &str = "not binary_id(/^e2e::(pages|worlds|chart|lab|cluster)$/)";
 
 /// Unit tests that run again with a real API server, which must agree with them.
