@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 /// Objects whose keys are data and not part of an interface.
-const FREE_FORM: [&str; 3] = ["annotations", "labels", "managedFields"];
+const FREE_FORM: [&str; 4] = ["annotations", "drops", "labels", "managedFields"];
 
 /// Returns the directory of each release. Its name is the commit.
 pub fn releases() -> Result<Vec<PathBuf>> {
