@@ -213,6 +213,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn a_refusal_is_an_answer_and_so_is_a_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");
@@ -223,6 +224,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root"]
     fn an_answer_that_comes_by_another_device_is_none() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound");

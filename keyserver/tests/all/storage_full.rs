@@ -22,6 +22,7 @@ fn mount_memory(directory: &Path, flags: MsFlags, size: &str) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_stops_the_store_with_its_name_and_loses_nothing() {
     unshare(CloneFlags::CLONE_NEWNS).expect("a mount namespace can be made; run this test as root");
     mount(

@@ -182,7 +182,7 @@ fn open(which: &Which) -> Result<Lab, LabError> {
         no_lab()
     );
     let name = only(Lab::names(), "--name")?;
-    Lab::open(&name.ok_or_else(|| LabError::Usage(none))?)
+    Lab::open(&name.ok_or(LabError::Usage(none))?)
 }
 
 fn no_lab() -> &'static str {
