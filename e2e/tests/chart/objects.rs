@@ -81,10 +81,10 @@ fn by_default_the_images_are_those_the_operator_itself_would_choose() {
         let found = words[place].as_str().is_some_and(|it| it.starts_with(word));
         assert!(found, "overlays replace {word} at place {place}: {words}");
     }
-    runtime::version::set(Some(env!("CARGO_PKG_VERSION")), None);
     let own = Arguments::parse_from(["operator"]);
-    assert_eq!(given.key_server_image, own.key_server_image);
-    assert_eq!(given.sidecar_image, own.sidecar_image);
+    // The chart names the release, and tests are development builds.
+    assert_eq!(given.key_server_image + "-dev", own.key_server_image);
+    assert_eq!(given.sidecar_image + "-dev", own.sidecar_image);
     assert_eq!(given.metrics_listen, own.metrics_listen);
     assert_eq!(given.webhook_listen, own.webhook_listen);
     assert_eq!(given.enrolment_listen, own.enrolment_listen);
