@@ -29,7 +29,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
 }
 
-/// What a build offers: one line for each exit code, JSON path, option or other name.
+/// The interface of a build: one line for each exit code, JSON path, option or other name.
 #[derive(Debug, Default)]
 pub struct Interface(BTreeSet<String>);
 

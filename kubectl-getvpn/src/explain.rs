@@ -22,7 +22,7 @@ use testbed::resources::Resources;
 /// Ports of registrations and rekeys.
 const REGISTRATION_PORTS: [u16; 2] = [848, 4500];
 
-/// What happens to the packet when a member of these groups sends it.
+/// The result for a packet that a member of these groups sends.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Explanation {

@@ -87,8 +87,8 @@ impl<'a> Nextest<'a> {
         }))
     }
 
-    /// Runs the tests of a stage, the ignored ones too. Without root, it skips those that need it. Returns whether none failed.
-    pub(crate) fn run(&self, stage: &Stage) -> Result<bool> {
+    /// Runs the tests of a stage, the ignored ones too. Without root, it skips those that need it.
+    pub(crate) fn run(&self, stage: &Stage) -> Result<()> {
         let mut pending = self.list(stage)?;
         let mut filter = format!("({})", stage.filter);
         for test in pending.extract_if(.., |test| !programs::is_root() && self.needs_root(test)) {
@@ -98,7 +98,7 @@ impl<'a> Nextest<'a> {
             filter.push_str(&format!(" - test(={name})"));
         }
         if pending.is_empty() {
-            return Ok(true);
+            return Ok(());
         }
 
         let mut command = self.command("run", &filter);
@@ -126,7 +126,7 @@ impl<'a> Nextest<'a> {
         if !ok && results.values().all(|passed| *passed) {
             self.run.count(&stage.name, false);
         }
-        Ok(ok)
+        Ok(())
     }
 
     /// Counts all tests of a stage as skipped.

@@ -17,7 +17,7 @@ use crate::{interrupt, target_directory};
 /// Timeout of one stage. Tests have their own, in `.config/nextest.toml`.
 const TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a running stage prints the last line of its log.
+/// Interval at which a running stage prints the last line of its log.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 /// Lines of a failed stage's log that the summary prints.
 const LINES: usize = 400;

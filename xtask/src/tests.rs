@@ -253,7 +253,7 @@ impl Tests<'_> {
                     .run
                     .check(&format!("install on the {like} cluster"), &install)?
             {
-                tests(&|stage| self.nextest.run(&own.connect(stage)?).map(drop))
+                tests(&|stage| self.nextest.run(&own.connect(stage)?))
             } else {
                 tests(&|stage| self.nextest.skip(&stage, "the cluster did not start"))
             }
@@ -268,7 +268,6 @@ impl Tests<'_> {
         let test = |name, filter| {
             self.nextest
                 .run(&Stage::new(name, filter, 2).at_idle_priority())
-                .map(drop)
         };
         if self.wants(Part::Static) {
             check("format", cargo().args(["fmt", "--all", "--check"]))?;

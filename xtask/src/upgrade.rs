@@ -172,7 +172,7 @@ impl Release<'_> {
             .env("GETVPN_UPGRADE_FILES", new)
             .env("GETVPN_UPGRADE_VERSION", version_in(new)?)
             .env("NEXTEST_SUCCESS_OUTPUT", "final");
-            nextest.run(&own.connect(stage)?).map(drop)
+            nextest.run(&own.connect(stage)?)
         })
     }
 
