@@ -1,15 +1,20 @@
 //! Answers the kubelet's probes by asking the running member.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use crate::control::client;
+
+/// How long the startup probe waits. One probe that waits is cheaper than several that fail, and leaves no warning Event.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(4);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What is probed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Probe {
-    /// Keys, receive path and firewall rules are in place: other containers may start
+    /// Keys, receive path and firewall rules are in place: other containers may start. Waits up to four seconds
     Startup,
-    /// The same, later
+    /// The same, without waiting
     Ready,
     /// The member answers
     Live,
@@ -18,6 +23,17 @@ pub enum Probe {
 /// Asks the member at `socket`.
 /// Errors: What is missing, in one line.
 pub fn ask(probe: Probe, socket: &Path) -> Result<(), String> {
+    let deadline = Instant::now() + STARTUP_TIMEOUT;
+    loop {
+        let result = ask_once(probe, socket);
+        if result.is_ok() || probe != Probe::Startup || Instant::now() > deadline {
+            return result;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn ask_once(probe: Probe, socket: &Path) -> Result<(), String> {
     let report = client::status(socket).map_err(|error| error.to_string())?;
     match probe {
         Probe::Live => Ok(()),

@@ -61,6 +61,12 @@ pub fn presets(member: &GroupMember, surroundings: &Surroundings) -> Vec<Flow> {
         .collect()
 }
 
+/// Returns whether the member has the preset `KubeletProbes`.
+pub(crate) fn admits_probes(member: &GroupMember) -> bool {
+    let fail_closed = member.spec.fail_closed.clone().unwrap_or_default();
+    fail_closed.presets.contains(&Preset::KubeletProbes)
+}
+
 /// The flows a preset stands for. Their names have a dot, which no name a user may write has.
 pub fn expand(preset: Preset, surroundings: &Surroundings) -> Vec<Flow> {
     let ports = |ports: &[u16]| {

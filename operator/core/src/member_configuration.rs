@@ -19,13 +19,13 @@ use crds::pod as place;
 use crds::services::Services;
 use crds::v1alpha1::{
     AuthenticationMode, Flow, GetVpnGroup, GroupMember, GroupMemberSpec, KeyProtocol,
-    KeyServerSelection, Ordinal,
+    KeyServerSelection, Ordinal, Preset,
 };
 
 use crate::fingerprint;
 use crate::flow::ValueError;
 use crate::lists::distinct;
-use crate::member::{Surroundings, allow_clear, presets, service_port};
+use crate::member::{Surroundings, admits_probes, allow_clear, expand, presets, service_port};
 pub use common::{
     Local, external_key_servers, group_config, host_config, identity, key_server_identity,
 };
@@ -91,14 +91,16 @@ pub fn configuration(
         .iter()
         .map(|membership| &membership.member.spec)
         .collect();
+    let sidecar_probes = sidecar_probes(memberships, surroundings);
     let mut clear = Vec::new();
     if is_closed(&specs) {
+        extend(&mut clear, &sidecar_probes);
         for membership in memberships {
             extend(&mut clear, &allow_clear(&membership.member, surroundings));
         }
     }
     // The member writes the bypass lists of its groups one after the other, so that the pod's own flows are needed once.
-    let mut own = Vec::new();
+    let mut own = sidecar_probes;
     for membership in memberships {
         extend(&mut own, &presets(&membership.member, surroundings));
     }
@@ -175,6 +177,19 @@ pub fn configuration(
         configuration: document,
         origins,
     })
+}
+
+/// Returns the flows of the sidecar's own readiness probe, if the pod was created with the preset `KubeletProbes` and no longer
+/// has it. The probes of a pod cannot change, so it would never be ready again.
+fn sidecar_probes(memberships: &[Membership<'_>], surroundings: &Surroundings) -> Vec<Flow> {
+    if memberships.iter().any(|it| admits_probes(&it.member)) {
+        return Vec::new();
+    }
+    let mut sidecar = surroundings.clone();
+    sidecar
+        .probe_ports
+        .retain(|port| *port == place::METRICS_PORT);
+    expand(Preset::KubeletProbes, &sidecar)
 }
 
 fn group(

@@ -9,6 +9,7 @@ use serde_json::{Map, Value, json};
 
 use super::Catalog;
 use crate::lists::distinct;
+use crate::member::admits_probes;
 use crate::traces::Collector;
 
 /// Volume with what enrolment needs.
@@ -243,11 +244,11 @@ pub(super) fn container(
             "capabilities": { "drop": ["ALL"], "add": capabilities(members, catalog) },
             "seccompProfile": { "type": "RuntimeDefault" },
         },
-        // The other containers start when this one succeeded; the container is given an hour, as a pod may have to wait
-        // for the operator or for key servers.
-        "startupProbe": probe("startup", 1, 3600),
-        "readinessProbe": probe("ready", 5, 2),
-        "livenessProbe": probe("live", 10, 6),
+        // The other containers start when this probe succeeds. It gets an hour, because a pod may have to wait for the
+        // operator or for key servers: each attempt waits four seconds.
+        "startupProbe": probe(exec("startup"), 1, 900),
+        "readinessProbe": probe(readiness(members), 5, 2),
+        "livenessProbe": probe(exec("live"), 30, 3),
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "volumeMounts": mounts,
     });
@@ -423,11 +424,23 @@ fn resources(members: &[&GroupMember], template: &Template) -> Value {
     Value::Object(value)
 }
 
-fn probe(what: &str, period_seconds: u32, failure_threshold: u32) -> Value {
-    json!({
-        "exec": { "command": [pod::PROGRAM, pod::PROBE, what] },
-        "periodSeconds": period_seconds,
-        "timeoutSeconds": 5,
-        "failureThreshold": failure_threshold,
-    })
+/// Returns the handler of the readiness probe. The container runtime needs about 50 ms of CPU time for each `exec`, so the
+/// kubelet uses HTTP if it may reach the pod.
+fn readiness(members: &[&GroupMember]) -> Value {
+    if members.iter().any(|member| admits_probes(member)) {
+        json!({ "httpGet": { "path": "/readyz", "port": pod::METRICS_PORT, "scheme": "HTTP" } })
+    } else {
+        exec("ready")
+    }
+}
+
+fn exec(what: &str) -> Value {
+    json!({ "exec": { "command": [pod::PROGRAM, pod::PROBE, what] } })
+}
+
+fn probe(mut handler: Value, period_seconds: u32, failure_threshold: u32) -> Value {
+    handler["periodSeconds"] = json!(period_seconds);
+    handler["timeoutSeconds"] = json!(10);
+    handler["failureThreshold"] = json!(failure_threshold);
+    handler
 }

@@ -479,3 +479,20 @@ fn a_running_pod_joins_as_a_new_one_would_and_leaves_only_when_it_opts_out() {
     assert_eq!(left["metadata"]["annotations"], json!({}));
     assert_eq!(leaving(&typed(&left)), None);
 }
+
+#[test]
+fn the_readiness_probe_uses_http_only_if_the_kubelet_may_reach_the_pod() {
+    let probe = |objects: &crds::Manifests| {
+        let decision = judge_among(&phone(), &template(), objects);
+        let pod = patched(&phone(), &operations(decision));
+        pod["spec"]["initContainers"][0]["readinessProbe"].clone()
+    };
+    assert_eq!(probe(objects())["httpGet"]["path"], "/readyz");
+
+    let mut closed = objects().clone();
+    for member in &mut closed.members {
+        let fail_closed = member.spec.fail_closed.get_or_insert_default();
+        fail_closed.presets.clear();
+    }
+    assert_eq!(probe(&closed)["exec"]["command"][2], "ready");
+}

@@ -54,3 +54,18 @@ fn a_bypass_that_is_excluded_before_registration_stands_in_one_list_only() {
     assert_eq!(flow_names(&document["groups"][0]["bypass"]), ["nfs"]);
     assert_eq!(document["allowClear"], json!([]));
 }
+
+#[test]
+fn the_sidecar_stays_ready_when_the_preset_for_probes_is_removed() {
+    let mut world = World::new(&[
+        group("voice", 7, ""),
+        member("phones", "voice", "  failClosed: { presets: [] }\n"),
+    ]);
+    let port = crds::pod::METRICS_PORT;
+    world.surroundings.probe_ports.push(port);
+    let document = world.document();
+    for flows in [&document["allowClear"], &document["groups"][0]["bypass"]] {
+        assert_eq!(flow_names(flows), ["preset.kubelet-probes-0"]);
+        assert_eq!(flows[0]["sourcePorts"], json!([port.to_string()]));
+    }
+}

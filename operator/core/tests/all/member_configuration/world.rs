@@ -42,7 +42,7 @@ pub(crate) struct World {
     pub(crate) objects: Manifests,
     pub(crate) key_servers: Vec<KeyServer>,
     pub(crate) register: Vec<IpAddr>,
-    surroundings: Surroundings,
+    pub(crate) surroundings: Surroundings,
     pub(crate) services: Services,
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) receivers: Vec<IpAddr>,
