@@ -1,5 +1,6 @@
 //! The rig of the cluster tests: a real Kubernetes that `cargo xtask cluster up` started, with the chart installed.
 
+mod api;
 mod fixtures;
 mod pods;
 pub mod quickstart;
@@ -14,6 +15,7 @@ use e2e_cluster::place::Place;
 use processes::{run, run_with_input};
 use serde_json::Value;
 
+use api::{ApiClient, kind_of};
 pub use fixtures::{NODES, Namespace, earlier_tests_are_gone, group, member_pod, pod_network};
 pub use pods::{PodNetwork, ip, pod_process};
 pub use watch::{ClusterWatch, Seen};
@@ -23,44 +25,58 @@ pub const SYSTEM: &str = "getvpn-system";
 /// Image of pods that tests make.
 pub const TOOLS: &str = concat!("getvpn/e2e-tools:", env!("CARGO_PKG_VERSION"));
 
-/// Words of the API server when it did nothing, and would a moment later. Whoever makes pods for a living tries again.
-const NOT_YET: [&str; 8] = [
+/// Kinds that [`Cluster::apply`] sends without kubectl.
+const WORKLOAD_KINDS: [&str; 8] = [
+    "Deployment",
+    "Job",
+    "LimitRange",
+    "NetworkPolicy",
+    "Pod",
+    "ResourceQuota",
+    "Service",
+    "StatefulSet",
+];
+
+/// Errors, in lower case, after which a request is retried, as controllers retry it.
+const TRANSIENT_ERRORS: [&str; 8] = [
     "failed calling webhook",
     // A policy whose kind of parameters was made or removed just now.
     "failed to configure",
     // A namespace gets its account, and an old one of the same name goes, in the background.
     "error looking up service account",
     "object is being deleted",
-    "TLS handshake timeout",
+    "tls handshake timeout",
     "connection refused",
     "error dialing backend",
     // etcd waits for seven seconds, and a busy machine may stand still for longer.
     "etcdserver: request timed out",
 ];
-/// How long it is asked again.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long a request is retried.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Cluster {
     pub place: Place,
+    api: ApiClient,
 }
 
 impl Cluster {
     /// The cluster that runs.
     pub fn running() -> Result<Self> {
-        let cluster = Self {
-            place: Place::from_environment()?,
+        let connect = || {
+            let place = Place::from_environment()?;
+            let api = ApiClient::new(&place)?;
+            let cluster = Self { place, api };
+            cluster.json(&["-n", SYSTEM, "deployment", "getvpn-operator"])?;
+            anyhow::Ok(cluster)
         };
-        cluster
-            .kubectl(&["-n", SYSTEM, "get", "deployment", "getvpn-operator"])
-            .context(
-                "the cluster tests need `cargo xtask cluster up` and `cargo xtask cluster install`",
-            )?;
-        Ok(cluster)
+        connect().context(
+            "the cluster tests need `cargo xtask cluster up` and `cargo xtask cluster install`",
+        )
     }
 
     /// Runs kubectl; what it wrote.
     pub fn kubectl(&self, arguments: &[&str]) -> Result<String> {
-        patiently(|| {
+        retry(|| {
             let output = kubectl::kubectl(&self.place)?.args(arguments).output()?;
             if !output.status.success() {
                 bail!(
@@ -75,22 +91,33 @@ impl Cluster {
 
     /// Runs kubectl with `input`; what it wrote.
     pub fn kubectl_with(&self, arguments: &[&str], input: &str) -> Result<String> {
-        patiently(|| {
+        retry(|| {
             let mut command = kubectl::kubectl(&self.place)?;
             Ok(run_with_input(command.args(arguments), input)?)
         })
     }
 
-    /// Applies YAML to a namespace.
+    /// Applies YAML to a namespace. getvpn's resources and Secrets go through `kubectl apply`, as those of users do.
     pub fn apply(&self, namespace: &str, yaml: &str) -> Result<()> {
-        self.kubectl_with(&["-n", namespace, "apply", "-f", "-"], yaml)
-            .map(drop)
+        let objects: Vec<Value> = serde_saphyr::from_multiple(yaml)?;
+        let is_workload = |object| WORKLOAD_KINDS.contains(&kind_of(object));
+        if !objects.iter().all(is_workload) {
+            let apply = ["-n", namespace, "apply", "-f", "-"];
+            return self.kubectl_with(&apply, yaml).map(drop);
+        }
+        objects
+            .iter()
+            .try_for_each(|object| retry(|| self.api.apply(namespace, object)))
     }
 
+    /// Creates an object that has no namespace, and returns the response.
+    pub fn create(&self, object: &Value) -> Result<Value> {
+        retry(|| self.api.create(object))
+    }
+
+    /// Returns what `kubectl get -o json` prints for these arguments.
     pub fn json(&self, arguments: &[&str]) -> Result<Value> {
-        let mut all = vec!["get", "-o", "json"];
-        all.extend(arguments);
-        Ok(serde_json::from_str(&self.kubectl(&all)?)?)
+        retry(|| self.api.get(arguments)).with_context(|| format!("get {}", arguments.join(" ")))
     }
 
     /// Items of a list as JSON.
@@ -107,9 +134,7 @@ impl Cluster {
         container: &str,
         program: &[&str],
     ) -> Result<String> {
-        let mut arguments = vec!["-n", namespace, "exec", pod, "-c", container, "--"];
-        arguments.extend(program);
-        self.kubectl(&arguments)
+        retry(|| self.api.exec(namespace, pod, container, program))
     }
 
     /// A program in the network of a machine of the cluster.
@@ -153,22 +178,21 @@ impl Cluster {
         limit: Duration,
         look: impl FnMut() -> Result<Option<T>>,
     ) -> Result<T> {
-        // Each look starts kubectl, which takes CPU time from the cluster.
         crate::waiting::wait_for(what, limit, Duration::from_millis(500), look)
     }
 }
 
-/// Does something again while the API server is [`NOT_YET`] ready for it.
-fn patiently(mut act: impl FnMut() -> Result<String>) -> Result<String> {
-    let deadline = Instant::now() + PATIENCE;
+/// Repeats a request while it fails with one of [`TRANSIENT_ERRORS`].
+fn retry<T>(mut request: impl FnMut() -> Result<T>) -> Result<T> {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
-        let outcome = act();
-        let text = match &outcome {
-            Ok(_) => return outcome,
-            Err(error) => format!("{error:#}"),
+        let result = request();
+        let text = match &result {
+            Ok(_) => return result,
+            Err(error) => format!("{error:#}").to_lowercase(),
         };
-        if Instant::now() > deadline || !NOT_YET.iter().any(|words| text.contains(words)) {
-            return outcome;
+        if Instant::now() > deadline || !TRANSIENT_ERRORS.iter().any(|it| text.contains(it)) {
+            return result;
         }
         std::thread::sleep(Duration::from_millis(500));
     }

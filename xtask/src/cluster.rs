@@ -64,7 +64,7 @@ impl Own {
     pub(crate) fn connect(&self, stage: Stage) -> Result<Stage> {
         Ok(stage
             .env("GETVPN_CLUSTER_DIR", &self.0.state)
-            .env("GETVPN_KUBECTL", kubectl::program(&self.0)?)
+            .env("GETVPN_KUBECONFIG", self.0.kubeconfig())
             .env("KUBECONFIG", self.0.kubeconfig()))
     }
 }
@@ -72,8 +72,8 @@ impl Own {
 /// In what clusters differ.
 #[derive(clap::Args)]
 pub(crate) struct Kind {
-    /// As whose cluster: `plain`, `cloud` (long names of nodes, zones, a link for each pod) or `hardened` (Pod Security
-    /// `restricted`, quotas); `plain` unless another one runs
+    /// As whose cluster: `plain`, `cloud` (long names of nodes, zones, a link for each pod) or `hardened` (the same with
+    /// Pod Security `restricted` and quotas); `plain` unless another one runs
     #[arg(long, value_name = "KIND")]
     like: Option<Like>,
     /// Addresses of pods, 16 bits of network; 10.244.0.0/16 unless a cluster with others runs

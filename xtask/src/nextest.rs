@@ -122,6 +122,9 @@ impl<'a> Nextest<'a> {
         let results = results(&events, &pending);
         for (test, passed) in &results {
             self.run.count_test(test, *passed);
+            if !passed && let Some(message) = panic_message(&events, test) {
+                self.run.explain(test, &message);
+            }
         }
         if !ok && results.values().all(|passed| *passed) {
             self.run.count(&stage.name, false);
@@ -195,10 +198,7 @@ impl<'a> Nextest<'a> {
 
 /// Returns whether each expected test passed, from nextest's events. A test without a result has failed.
 fn results<'a>(events: &str, expected: &'a BTreeSet<String>) -> BTreeMap<&'a str, bool> {
-    let events = events
-        .lines()
-        .filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let passed: BTreeSet<String> = events
+    let passed: BTreeSet<String> = parse(events)
         .filter(|event| event["type"] == "test" && event["event"] == "ok")
         .filter_map(|event| Some(event["name"].as_str()?.to_owned()))
         .collect();
@@ -206,6 +206,20 @@ fn results<'a>(events: &str, expected: &'a BTreeSet<String>) -> BTreeMap<&'a str
         .iter()
         .map(|test| (test.as_str(), passed.contains(test)))
         .collect()
+}
+
+/// Returns the location and the first line of the first panic of a failed test.
+fn panic_message(events: &str, test: &str) -> Option<String> {
+    let event = parse(events).find(|event| event["event"] == "failed" && event["name"] == test)?;
+    let (_, panic) = event["stdout"].as_str()?.split_once("panicked at ")?;
+    let message = Vec::from_iter(panic.lines().take(2)).join(" ");
+    Some(message.chars().take(400).collect())
+}
+
+fn parse(events: &str) -> impl Iterator<Item = Value> {
+    events
+        .lines()
+        .filter_map(|line| serde_json::from_str(line).ok())
 }
 
 #[cfg(test)]
@@ -221,5 +235,13 @@ mod self_tests {
         let expected = ["a", "b", "c", "d", "e"].map(String::from).into();
         let passed = Vec::from_iter(results(events, &expected).into_values());
         assert_eq!(passed, [true, false, false, false, false]);
+    }
+
+    #[test]
+    fn the_panic_message_is_found_in_the_output() {
+        let events = r#"{"event":"failed","name":"a","stdout":"log\nthread 'a' panicked at a.rs:1:2:\nlost 3\nmore"}"#;
+        let message = panic_message(events, "a");
+        assert_eq!(message.as_deref(), Some("a.rs:1:2: lost 3"));
+        assert_eq!(panic_message(events, "b"), None);
     }
 }

@@ -152,6 +152,13 @@ impl Run {
         self.counts().results.add(test, Outcome::Skipped);
     }
 
+    /// Adds the reason to the summary's line for a failed test.
+    pub(crate) fn explain(&self, test: &str, reason: &str) {
+        if let Some(line) = self.counts().failed.iter_mut().find(|line| *line == test) {
+            *line = format!("{test}\n    {reason}");
+        }
+    }
+
     /// Counts a check that did not run.
     pub(crate) fn skip(&self, reason: &str) {
         *self.counts().skipped.entry(reason.to_owned()).or_default() += 1;

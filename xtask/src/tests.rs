@@ -31,7 +31,7 @@ const UNIT: &str = "not binary_id(/^e2e::(pages|worlds|chart|lab|cluster)$/)";
 
 /// Unit tests that run again with a real API server, which must agree with them.
 const VALIDATION_RULES: &str = "binary_id(crds::cel_rules)";
-/// Cluster tests that run on the other kinds of cluster too.
+/// Cluster tests that run on the hardened cluster too.
 const EVERY_CLUSTER: &str = "binary_id(e2e::cluster) & test(/^(injection|pod_life|quickstart|services)::/) \
     - test(the_webhook_answers_quickly)";
 
@@ -175,17 +175,17 @@ impl Tests<'_> {
                     self.nextest.run(&Stage::new("unit tests", UNIT, 6))?;
                 }
                 if self.wants(Part::Cluster) {
-                    self.cluster_and_lab_tests()
+                    self.cluster_and_lab_tests()?;
                 } else {
-                    self.lab_tests()
+                    self.lab_tests()?;
                 }
+                if self.wants(Part::Lab) {
+                    self.nextest
+                        .run(&Stage::new("lab tests that measure", LAB_ALONE, 1))?;
+                }
+                Ok(())
             },
-        )?;
-        if self.wants(Part::Lab) {
-            self.nextest
-                .run(&Stage::new("lab tests that measure", LAB_ALONE, 1))?;
-        }
-        Ok(())
+        )
     }
 
     fn wants(&self, part: Part) -> bool {
@@ -194,13 +194,14 @@ impl Tests<'_> {
 
     fn lab_tests(&self) -> Result<()> {
         if self.wants(Part::Lab) {
-            self.nextest.run(&Stage::new("lab tests", LAB, 4))?;
+            self.nextest.run(&Stage::new("lab tests", LAB, 5))?;
         }
         Ok(())
     }
 
     fn cluster_and_lab_tests(&self) -> Result<()> {
         self.on_cluster("plain", &[], |run| {
+            run(Stage::new("validation rules", VALIDATION_RULES, 1))?;
             run(Stage::new(
                 "cluster tests",
                 &format!("{CLUSTER} - ({EXCLUSIVE})"),
@@ -209,26 +210,26 @@ impl Tests<'_> {
             // The exclusive tests wait most of the time.
             beside(
                 || run(Stage::new("exclusive cluster tests", EXCLUSIVE, 1)),
-                || self.lab_tests().and_then(|()| self.other_clusters()),
+                || {
+                    self.lab_tests()
+                        .and_then(|()| self.hardened_cluster_tests())
+                },
             )
         })
     }
 
-    fn other_clusters(&self) -> Result<()> {
-        self.on_cluster("cloud", &[], |run| {
-            run(Stage::new(
-                "validation rules on the API server",
-                VALIDATION_RULES,
-                1,
-            ))?;
-            run(Stage::new("cluster tests as in a cloud", EVERY_CLUSTER, 4))
-        })?;
+    fn hardened_cluster_tests(&self) -> Result<()> {
         let oldest = has_micromamba().then_some("--oldest");
         if oldest.is_none() {
             self.run
                 .skip("the oldest supported Kubernetes needs micromamba");
         }
         self.on_cluster("hardened", oldest.as_slice(), |run| {
+            run(Stage::new(
+                "validation rules when hardened",
+                VALIDATION_RULES,
+                1,
+            ))?;
             run(Stage::new("cluster tests when hardened", EVERY_CLUSTER, 4))
         })
     }

@@ -1,124 +1,107 @@
-//! The third judge: a real API server with the resources installed, asked where `GETVPN_KUBECTL` names a kubectl.
+//! Compares the results of validation with those of a real API server, if `GETVPN_KUBECONFIG` names one.
 
-use std::io::Write;
-use std::process::{Command, Stdio};
-use std::sync::{Mutex, Once, PoisonError};
-use std::time::Duration;
-
+use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, PostParams};
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::{Api, Client, Config};
 use serde_json::{Value, json};
 
-const NAMESPACE: &str = "cel-rules";
-/// Keeps the operator from acting on an object that is there for a moment.
+/// Keeps the operator from acting on an object that exists for a moment.
 const PAUSED: (&str, &str) = ("getvpn.dev/reconcile", "paused");
+const NAMESPACE: &str = "default";
 
-/// What kubectl says when a busy machine gave no answer in time, and how often it is asked again then.
-const UNANSWERED: [&str; 2] = ["TLS handshake timeout", "etcdserver: request timed out"];
-const TRIES: usize = 30;
-/// What it says then when the first request was carried out nevertheless.
-const DONE: [&str; 2] = ["(AlreadyExists)", "(NotFound)"];
-
-/// Objects that exist have names, and block those names; one test at a time asks.
-static OBJECTS: Mutex<()> = Mutex::new(());
-
-/// Asserts that the API server says the same about a new object, or about one that was `old`.
+/// Asserts that the API server reports the `expected` errors for a new object, or for an update of `old`.
 pub(super) fn agrees(object: &Value, old: Option<&Value>, expected: &[String]) {
-    let Some(kubectl) = std::env::var_os("GETVPN_KUBECTL") else {
+    let Some(path) = std::env::var_os("GETVPN_KUBECONFIG") else {
         return;
     };
-    let server = ApiServer { kubectl };
-    server.prepare();
-    let _one = OBJECTS.lock().unwrap_or_else(PoisonError::into_inner);
-    let said = match old {
-        None => server.ask(&["create", "--dry-run=server", "-f", "-"], object),
-        Some(old) => {
-            let old = paused(old);
-            assert_eq!(server.ask(&["create", "-f", "-"], &old), None, "{old}");
-            let said = server.replace(&paused(object));
-            assert_eq!(server.ask(&["delete", "--wait", "-f", "-"], &old), None);
-            said
+    let kubeconfig = Kubeconfig::read_from(path).expect("a kubeconfig");
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("a runtime");
+    let result = runtime.block_on(async {
+        let client = connect(kubeconfig).await;
+        match old {
+            None => create(&client, object).await,
+            Some(old) => update(&client, old, object).await,
         }
-    };
-    let causes = said.as_deref().map(causes).unwrap_or_default();
-    assert_eq!(
-        causes.len(),
-        expected.len(),
-        "as many complaints as {expected:?}: {said:?}"
-    );
-    for word in expected {
-        let (field, message) = word.split_once(": ").unwrap_or(("", word));
+    });
+    let causes = result.err().map(causes).unwrap_or_default();
+    assert_eq!(causes.len(), expected.len(), "{expected:?}: {causes:?}");
+    for error in expected {
+        let (field, message) = error.split_once(": ").unwrap_or(("", error));
         assert!(
             causes
                 .iter()
                 .any(|cause| cause.starts_with(field) && cause.contains(message)),
-            "the API server does not say {word:?}: {causes:?}"
+            "the API server does not say {error:?}: {causes:?}"
         );
     }
 }
 
-struct ApiServer {
-    kubectl: std::ffi::OsString,
+async fn connect(kubeconfig: Kubeconfig) -> Client {
+    let config = Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await;
+    let mut config = config.expect("a valid kubeconfig");
+    config.proxy_url = None;
+    Client::try_from(config).expect("a client")
 }
 
-impl ApiServer {
-    fn prepare(&self) {
-        static ONCE: Once = Once::new();
-        ONCE.call_once(|| {
-            let namespace = json!({
-                "apiVersion": "v1",
-                "kind": "Namespace",
-                "metadata": { "name": NAMESPACE },
-            });
-            assert_eq!(self.ask(&["apply", "-f", "-"], &namespace), None);
-        });
-    }
+/// Creates the object as a dry run.
+async fn create(client: &Client, object: &Value) -> kube::Result<()> {
+    dry_run(client, "POST", &collection(object), object).await
+}
 
-    /// Asks again when the operator wrote to the object in between.
-    fn replace(&self, object: &Value) -> Option<String> {
-        loop {
-            let said = self.ask(&["replace", "--dry-run=server", "-f", "-"], object);
-            if !said
-                .as_ref()
-                .is_some_and(|said| said.contains("the object has been modified"))
-            {
-                return said;
-            }
+/// Creates `old`, replaces it with `new` as a dry run, and deletes it.
+async fn update(client: &Client, old: &Value, new: &Value) -> kube::Result<()> {
+    let api = Api::<DynamicObject>::namespaced_with(client.clone(), NAMESPACE, &resource(old));
+    let name = old["metadata"]["name"].as_str().expect("a name");
+    let stored = serde_json::from_value(paused(old)).expect("an object");
+    let created = api.create(&PostParams::default(), &stored).await;
+    created.unwrap_or_else(|error| panic!("{old}: {error}"));
+
+    let (mut new, path) = (paused(new), format!("{}/{name}", collection(old)));
+    let result = loop {
+        let current = api.get(name).await.expect("the object");
+        new["metadata"]["resourceVersion"] = json!(current.metadata.resource_version);
+        match dry_run(client, "PUT", &path, &new).await {
+            // The operator wrote to the object in between.
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            result => break result,
         }
-    }
+    };
 
-    /// What it complained about, once there is an answer.
-    fn ask(&self, arguments: &[&str], object: &Value) -> Option<String> {
-        let mut said = self.ask_once(arguments, object);
-        for _ in 0..TRIES {
-            let unanswered = |said: &String| UNANSWERED.iter().any(|words| said.contains(words));
-            if !said.as_ref().is_some_and(unanswered) {
-                break;
-            }
-            std::thread::sleep(Duration::from_secs(1));
-            said = self.ask_once(arguments, object);
-            said = said.filter(|said| !DONE.iter().any(|words| said.contains(words)));
-        }
-        said
+    // The operator may have added a finalizer.
+    while let Ok(response) = api.delete(name, &DeleteParams::default()).await
+        && response.is_left()
+    {
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
+    result
+}
 
-    fn ask_once(&self, arguments: &[&str], object: &Value) -> Option<String> {
-        let mut child = Command::new(&self.kubectl)
-            .args(["--namespace", NAMESPACE])
-            .args(arguments)
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("kubectl");
-        child
-            .stdin
-            .take()
-            .expect("piped")
-            .write_all(object.to_string().as_bytes())
-            .expect("written");
-        let output = child.wait_with_output().expect("kubectl");
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        (!output.status.success()).then_some(said)
-    }
+/// Unknown fields are errors, as they are with kubectl.
+async fn dry_run(client: &Client, method: &str, path: &str, object: &Value) -> kube::Result<()> {
+    let request = http::Request::builder()
+        .method(method)
+        .uri(format!("{path}?dryRun=All&fieldValidation=Strict"))
+        .header("content-type", "application/json")
+        .body(object.to_string().into_bytes())
+        .expect("a request");
+    client.request::<Value>(request).await.map(drop)
+}
+
+fn resource(object: &Value) -> ApiResource {
+    let kind = object["kind"].as_str().expect("a kind");
+    ApiResource::from_gvk(&GroupVersionKind::gvk("getvpn.dev", "v1alpha1", kind))
+}
+
+fn collection(object: &Value) -> String {
+    let ApiResource {
+        api_version,
+        plural,
+        ..
+    } = resource(object);
+    format!("/apis/{api_version}/namespaces/{NAMESPACE}/{plural}")
 }
 
 fn paused(object: &Value) -> Value {
@@ -128,18 +111,19 @@ fn paused(object: &Value) -> Value {
     object
 }
 
-/// The single complaints of a refusal. Several are written as a list.
-fn causes(said: &str) -> Vec<String> {
-    let said = said.trim();
-    let list = said
-        .split_once("is invalid: ")
-        .map_or(said, |parts| parts.1);
-    if list.trim_start().starts_with("* ") {
-        list.split("\n* ")
-            .map(|cause| cause.trim().trim_start_matches("* ").to_owned())
-            .filter(|cause| !cause.is_empty() && !cause.starts_with("<nil>"))
-            .collect()
+/// Returns the errors in a response as `field: message`.
+fn causes(error: kube::Error) -> Vec<String> {
+    let kube::Error::Api(status) = error else {
+        panic!("no response from the API server: {error}");
+    };
+    let causes = status.details.iter().flat_map(|details| &details.causes);
+    let causes: Vec<String> = causes
+        .filter(|cause| cause.field != "<nil>")
+        .map(|cause| format!("{}: {}", cause.field, cause.message))
+        .collect();
+    if causes.is_empty() {
+        vec![status.message]
     } else {
-        vec![list.to_owned()]
+        causes
     }
 }

@@ -17,6 +17,8 @@ pub fn program(place: &Place) -> Result<PathBuf> {
 pub fn kubectl(place: &Place) -> Result<Command> {
     let mut command = Command::new(program(place)?);
     command.arg("--kubeconfig").arg(place.kubeconfig());
+    // This saves a quarter of its CPU time.
+    command.envs([("GOGC", "400"), ("GOMAXPROCS", "1")]);
     Ok(command)
 }
 

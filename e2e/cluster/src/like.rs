@@ -11,12 +11,16 @@ pub enum Like {
     Plain,
     /// As in a cloud: nodes have long names and are in zones, and each pod has a link of its own to its node.
     Cloud,
-    /// As a company's: Pod Security `restricted` wherever a namespace does not say otherwise, and quotas for namespaces.
+    /// Like `Cloud`, with Pod Security `restricted` wherever a namespace does not say otherwise, and quotas for namespaces.
     Hardened,
 }
 
 impl Like {
     pub const ALL: [Self; 3] = [Self::Plain, Self::Cloud, Self::Hardened];
+
+    pub(crate) fn is_in_cloud(self) -> bool {
+        self != Self::Plain
+    }
 
     /// Its name on command lines.
     pub const fn name(self) -> &'static str {

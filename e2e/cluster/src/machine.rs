@@ -99,7 +99,9 @@ impl Machine {
             .arg(enter.get_program())
             .args(enter.get_args())
             .arg(program)
-            .args(arguments);
+            .args(arguments)
+            // Go programs collect garbage less often, which trades memory for CPU time.
+            .env("GOGC", "300");
         let starter = spawn(&mut command, log)?;
         // A new process namespace holds for children only, so `nsenter` starts one and waits.
         let Some(pid) = wait_for_child(starter, |_| true) else {

@@ -114,7 +114,7 @@ impl Node {
         let [first, second] = pods.prefix;
         let address = Ipv4Addr::new(10, 100, 0, 10 + number);
         let port = format!("node-{number}");
-        let name = if like == Like::Cloud {
+        let name = if like.is_in_cloud() {
             let dashes = address.to_string().replace('.', "-");
             format!("ip-{dashes}.eu-central-1.compute.internal")
         } else {

@@ -271,7 +271,7 @@ fn nodes_ready(place: &Place, shape: Shape) -> Result<()> {
         );
         run(kubectl(place)?.args(["patch", &name, "--patch", &ranges]))?;
         run(kubectl(place)?.args(["wait", "--for=condition=Ready", "--timeout=400s", &name]))?;
-        if shape.like == Like::Cloud {
+        if shape.like.is_in_cloud() {
             let zone = format!("topology.kubernetes.io/zone=eu-central-1{zone}");
             run(kubectl(place)?.args(["label", "--overwrite", &name, &zone]))?;
         }

@@ -118,7 +118,7 @@ fn provide(place: &Place, claim: &Value) -> Result<()> {
     let directory = directory(place, text(&volume["metadata"]["name"]));
     make(&directory).with_context(|| format!("cannot make {}", directory.display()))?;
     match run_with_input(
-        kubectl(place)?.args(["create", "-f", "-"]),
+        kubectl(place)?.args(["create", "--validate=false", "-f", "-"]),
         &volume.to_string(),
     ) {
         // The claim changed again before it was bound.

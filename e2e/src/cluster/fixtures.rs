@@ -11,7 +11,7 @@ use e2e_cluster::network::Node;
 use e2e_cluster::place::Place;
 use e2e_cluster::shape::Shape;
 use processes::tail;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{Cluster, TOOLS, ip};
 
@@ -42,20 +42,19 @@ pub struct Namespace<'a> {
 impl<'a> Namespace<'a> {
     /// Makes a namespace with injection.
     pub fn new(cluster: &'a Cluster, name: &str) -> Result<Self> {
-        // What an earlier run left.
-        let _ = cluster.kubectl(&[
-            "delete",
-            "namespace",
-            name,
-            "--ignore-not-found",
-            "--timeout=300s",
-        ]);
-        cluster.kubectl_with(
-            &["create", "-f", "-"],
-            &format!(
-                "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: {name}\n  labels:\n    getvpn.dev/injection: enabled\n    pod-security.kubernetes.io/enforce: privileged\n    app.kubernetes.io/managed-by: {TESTS}\n"
-            ),
-        )?;
+        // An earlier run may have left it.
+        if cluster.json(&["namespace", name]).is_ok() {
+            let delete = ["delete", "namespace", name, "--ignore-not-found"];
+            cluster.kubectl(&[&delete[..], &["--timeout=300s"]].concat())?;
+        }
+        let labels = json!({
+            "getvpn.dev/injection": "enabled",
+            "pod-security.kubernetes.io/enforce": "privileged",
+            "app.kubernetes.io/managed-by": TESTS,
+        });
+        let metadata = json!({ "name": name, "labels": labels });
+        cluster
+            .create(&json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": metadata }))?;
         if SHAPE.like == Like::Hardened {
             cluster.apply(name, QUOTA)?;
         }
@@ -103,10 +102,12 @@ impl<'a> Namespace<'a> {
 
     /// Waits until a pod is ready; its address.
     pub fn pod_ready(&self, pod: &str, limit: Duration) -> Result<IpAddr> {
-        let timeout = format!("--timeout={}s", limit.as_secs());
-        let name = format!("pod/{pod}");
-        self.kubectl(&["wait", "--for=condition=Ready", &timeout, &name])?;
-        ip(&self.json(&["pod", pod])?)
+        Cluster::wait_for(&format!("pod {pod} to be Ready"), limit, || {
+            let pod = self.json(&["pod", pod])?;
+            let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+            let ready = conditions.any(|it| it["type"] == "Ready" && it["status"] == "True");
+            ready.then(|| ip(&pod)).transpose()
+        })
     }
 
     /// Registrations of a member since it started, as it says itself.

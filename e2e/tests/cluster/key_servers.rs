@@ -222,7 +222,7 @@ fn volumes_grow_around_key_servers_that_run() {
         .kubectl(&["patch", "getvpngroup", "wan", "--type=merge", "-p", larger])
         .expect("patched");
     Cluster::wait_for("2Gi", LIMIT, || {
-        let claim = space.json(&["pvc", "state-wan-ks-0"])?;
+        let claim = space.json(&["persistentvolumeclaim", "state-wan-ks-0"])?;
         let set = space.json(&["statefulset", "wan-ks"])?;
         let template = &set["spec"]["volumeClaimTemplates"][0]["spec"];
         let sizes = [

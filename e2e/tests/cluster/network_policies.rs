@@ -219,10 +219,8 @@ fn what_policies_say_holds_for_encrypted_traffic_and_open_connections_go_on() {
                 "spec": spec,
             })
         });
-        let list =
-            json!({ "apiVersion": "v1", "kind": "List", "items": policies.collect::<Vec<_>>() });
-        if !specs.is_empty() {
-            space.apply(&list.to_string()).expect("applied");
+        for policy in policies {
+            space.apply(&policy.to_string()).expect("applied");
         }
         for number in specs.len()..before {
             let surplus = format!("p-{number}");

@@ -72,10 +72,12 @@ pub(crate) fn enforce_restricted(space: &Namespace<'_>) {
 }
 
 pub(crate) fn ping(space: &Namespace<'_>, from: &str, to: IpAddr) -> anyhow::Result<String> {
-    let ping = [
-        "exec", from, "-c", "main", "--", "ping", "-c", "3", "-i", "0.05",
-    ];
-    space.kubectl(&[ping.as_slice(), &["-W", "1", &to.to_string()]].concat())
+    let ping = ["ping", "-c", "3", "-i", "0.05", "-W", "1", &to.to_string()];
+    // kubectl chooses a pod of a workload, such as `deployment/web`.
+    if from.contains('/') {
+        return space.kubectl(&[&["exec", from, "-c", "main", "--"], &ping[..]].concat());
+    }
+    space.cluster.exec(&space.name, from, "main", &ping)
 }
 
 /// Waits until so many pods are registered by the GroupMember `name`, and no others take part.

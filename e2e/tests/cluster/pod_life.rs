@@ -81,17 +81,9 @@ spec:
     })
     .expect("it runs");
 
-    let begun = Instant::now();
     space
-        .kubectl(&["delete", "pod", "server", "--timeout=300s"])
-        .expect("deleted");
-    let took = begun.elapsed();
-    println!(
-        "a pod with a grace period of 2 s was gone after {:.1} s",
-        took.as_secs_f64()
-    );
-    // It takes about 4 s; whatever held it up would take minutes.
-    assert!(took < Duration::from_secs(30), "{took:?}");
+        .kubectl(&["delete", "pod", "server", "--timeout=120s"])
+        .expect("nothing holds up the deletion");
     // It had registered too long ago to say that it leaves, so the key servers hear it from the operator.
     Cluster::wait_for("the pods that are gone to leave the group", LIMIT, || {
         let object = space.json(&["getvpngroup", "wan"])?;

@@ -15,15 +15,13 @@ fn may(cluster: &Cluster, user: &str, namespace: &str, verb: &str, resource: &st
     let review = json!({
         "apiVersion": "authorization.k8s.io/v1",
         "kind": "SubjectAccessReview",
+        "metadata": {},
         "spec": { "user": user, "resourceAttributes": {
             "namespace": namespace, "verb": verb, "group": group, "resource": resource, "subresource": subresource,
         } },
     });
-    let said = cluster
-        .kubectl_with(&["create", "-o", "json", "-f", "-"], &review.to_string())
-        .expect("an answer");
-    let said: Value = serde_json::from_str(&said).expect("JSON");
-    said["status"]["allowed"].as_bool().expect("a verdict")
+    let response = cluster.create(&review).expect("a response");
+    response["status"]["allowed"].as_bool().expect("a verdict")
 }
 
 #[test]

@@ -180,10 +180,9 @@ fn application_pod(space: &Namespace<'_>) -> String {
 /// Waits for the operator and the node agents, and returns the tag of their images.
 fn installed_tag(cluster: &Cluster) -> String {
     let mut tags = std::collections::BTreeSet::new();
-    for workload in cluster
-        .items(&["-n", SYSTEM, "deployments,daemonsets"])
-        .expect("workloads")
-    {
+    let list = ["get", "-n", SYSTEM, "deployments,daemonsets", "-o", "json"];
+    let list: Value = serde_json::from_str(&cluster.kubectl(&list).expect("a list")).expect("JSON");
+    for workload in list["items"].as_array().expect("workloads") {
         let text = |pointer| {
             workload
                 .pointer(pointer)

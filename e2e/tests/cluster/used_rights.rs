@@ -236,7 +236,9 @@ fn a_request_for_a_certificate_cannot_be_answered_without_the_right_to_its_signe
     );
 
     cluster.kubectl(&approve).expect("approved");
-    object = cluster.json(&["csr", REQUEST]).expect("the request");
+    object = cluster
+        .json(&["certificatesigningrequest", REQUEST])
+        .expect("the request");
     object["status"]["certificate"] = json!(ByteString(certificate.into_bytes()));
     let status =
         format!("/apis/certificates.k8s.io/v1/certificatesigningrequests/{REQUEST}/status");
