@@ -194,7 +194,7 @@ impl Tests<'_> {
 
     fn lab_tests(&self) -> Result<()> {
         if self.wants(Part::Lab) {
-            self.nextest.run(&Stage::new("lab tests", LAB, 5))?;
+            self.nextest.run(&Stage::new("lab tests", LAB, 4))?;
         }
         Ok(())
     }

@@ -121,12 +121,11 @@ fn exit_codes_and_json_paths_of_every_release_are_kept() {
     let _cleanup = Cleanup;
     let mut interface = Interface::default();
     for line in ALONE.iter().chain(IN_LAB) {
-        let server = if line.starts_with("API") {
-            primary()
+        let (code, output) = if line.starts_with("API") || *line == "lab status -o json" {
+            run_with_primary(line)
         } else {
-            0
+            run(line, 0)
         };
-        let (code, output) = run(line, server);
         interface.add_command(line, code, &output);
     }
     interface
@@ -134,8 +133,17 @@ fn exit_codes_and_json_paths_of_every_release_are_kept() {
         .unwrap_or_else(|error| panic!("{error:#}"));
 }
 
-/// Returns the number of the primary, which alone answers every request.
-fn primary() -> u8 {
-    let is_primary = |server: &u8| run("API status", *server).1.contains(r#""role":"Primary""#);
-    Rig::wait_for("a primary", TIMEOUT, || Ok((0..3).find(is_primary))).expect("a primary")
+/// Runs a command that changes nothing, until one key server was the primary before and after it. Only the primary answers
+/// every request and reports on its peers, and a busy machine can cause an election.
+fn run_with_primary(line: &str) -> (i32, String) {
+    let names_primary = |output: &str| output.replace(' ', "").contains(r#""role":"Primary""#);
+    let is_primary = |server: &u8| names_primary(&run("API status", *server).1);
+    Rig::wait_for("a primary", TIMEOUT, || {
+        Ok((0..3).find(is_primary).and_then(|server| {
+            let (code, output) = run(line, server);
+            let answered = line.starts_with("API") || names_primary(&output);
+            (answered && is_primary(&server)).then_some((code, output))
+        }))
+    })
+    .expect("a primary")
 }
