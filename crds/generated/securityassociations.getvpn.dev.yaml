@@ -128,10 +128,22 @@ spec:
                 description: The group that these rules belong to. It cannot be changed.
                 properties:
                   name:
-                    description: Name of the GetVpnGroup, in the same namespace.
+                    description: Name of the GetVpnGroup.
                     maxLength: 49
                     minLength: 1
                     type: string
+                  namespace:
+                    description: |-
+                      Namespace of the GetVpnGroup; by default that of this object. Only a GroupMember may set it, and the group must allow
+                      the GroupMember's namespace in `allowedNamespaces`.
+                    maxLength: 63
+                    minLength: 1
+                    type: string
+                    x-kubernetes-validations:
+                    - message: >-
+                        must contain only lower-case letters, digits and '-', and start and end with a
+                        letter or digit
+                      rule: self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')
                 required:
                 - name
                 type: object
@@ -338,6 +350,10 @@ spec:
             - order
             - rules
             type: object
+            x-kubernetes-validations:
+            - fieldPath: .groupRef.namespace
+              message: "may not be set: this object must be in the namespace of the group that it names"
+              rule: "!has(self.groupRef.__namespace__)"
           status:
             default:
               observedGeneration: -1

@@ -14,10 +14,12 @@ use operator_core::key_server::inputs::MOST_REPLICAS;
 use operator_core::key_server::observed::Observed;
 use operator_core::key_server::ownership::{self, Foreign};
 use operator_core::key_server::storage::ClaimView;
+use operator_core::sharing::GroupKey;
 use operator_core::{labels, names};
 
 use crate::api::{self, Namespaced};
 use crate::error::{Doing as _, Error};
+use crate::sharing;
 use crate::stores::Stores;
 
 /// What errors call a PersistentVolumeClaim.
@@ -30,19 +32,38 @@ pub struct Namespace {
     pub groups: Vec<Arc<GetVpnGroup>>,
     pub associations: Vec<Arc<SecurityAssociation>>,
     pub members: Vec<Arc<GroupMember>>,
+    /// Groups of other namespaces that `members` name and that allow this namespace.
+    pub shared_groups: Vec<Arc<GetVpnGroup>>,
+    /// The SecurityAssociations of `shared_groups`.
+    pub shared_associations: Vec<Arc<SecurityAssociation>>,
+}
+
+fn alive<K: kube::Resource>(mut objects: Vec<Arc<K>>) -> Vec<Arc<K>> {
+    objects.retain(|object| object.meta().deletion_timestamp.is_none());
+    objects
 }
 
 impl Namespace {
     pub fn new(stores: &Stores, namespace: &str) -> Self {
-        fn alive<K: kube::Resource>(mut objects: Vec<Arc<K>>) -> Vec<Arc<K>> {
-            objects.retain(|object| object.meta().deletion_timestamp.is_none());
-            objects
-        }
-        Self {
+        let own = Self {
             groups: alive(stores.groups.within(namespace)),
             associations: alive(stores.associations.within(namespace)),
             members: alive(stores.members.within(namespace)),
+            ..Self::default()
+        };
+        own.with_shared(stores, namespace)
+    }
+
+    /// Adds the shared groups as the watches show them.
+    pub fn with_shared(mut self, stores: &Stores, namespace: &str) -> Self {
+        self.shared_groups = sharing::groups_for(stores, namespace, &self.members);
+        for group in &self.shared_groups {
+            let key = GroupKey::of(group);
+            let mut associations = alive(stores.associations.within(key.namespace));
+            associations.retain(|it| GroupKey::of_association(it) == key);
+            self.shared_associations.append(&mut associations);
         }
+        self
     }
 
     /// From the API server itself, for what must not be judged on an old view.
@@ -69,6 +90,7 @@ impl Namespace {
             groups,
             associations,
             members,
+            ..Self::default()
         })
     }
 

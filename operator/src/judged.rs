@@ -9,10 +9,12 @@ use operator_core::injection::Catalog;
 use operator_core::namespace::{self, Judgement};
 use operator_core::policy::{self, BuildError};
 use operator_core::selection::is_gateway;
+use operator_core::sharing::GroupKey;
 use runtime::lock;
 use self_cell::self_cell;
 
 use crate::fetch::Namespace;
+use crate::sharing;
 use crate::stores::Stores;
 
 /// What follows from the objects of a namespace.
@@ -38,14 +40,20 @@ impl Judged {
     /// Judges the objects of a namespace.
     pub fn of(all: Namespace) -> Self {
         Self::new(all, |all| {
-            let judgement = namespace::validate(&all.groups, &all.associations, &all.members);
+            let judgement = namespace::validate_with_shared(
+                &all.groups,
+                &all.associations,
+                &all.members,
+                &all.shared_groups,
+            );
             let served = judgement.groups.iter().filter_map(|judged| {
                 let name = judged.group.metadata.name.as_deref()?;
                 Some((name, policy::in_cluster(judged.outcome.as_ref().ok()?)))
             });
             Findings {
                 policies: served.collect(),
-                catalog: Catalog::new(&all.groups, &all.associations, &all.members),
+                catalog: Catalog::new(&all.groups, &all.associations, &all.members)
+                    .with_groups(&all.shared_groups, &all.shared_associations),
                 judgement,
             }
         })
@@ -65,13 +73,16 @@ struct Known {
     judged: Arc<Judged>,
 }
 
-/// What configurations and sidecars of pods depend on in the status of objects, which counts as no change of theirs.
+/// What pods depend on that counts as no change in their namespace: the status of objects, and other namespaces.
 #[derive(PartialEq, Eq)]
 struct Told {
     /// How often key servers lost everything and began again.
     formations_lost: i64,
     /// How many GroupMembers are those of gateways.
     gateways: usize,
+    /// The groups of other namespaces that allow this one, each with the number of changes to groups and SecurityAssociations
+    /// in its namespace.
+    shared: Vec<(String, u64)>,
 }
 
 impl Told {
@@ -82,7 +93,17 @@ impl Told {
         };
         let groups = stores.groups.within(namespace);
         let members = stores.members.within(namespace);
+        let changes = |group: Arc<GetVpnGroup>| {
+            let key = GroupKey::of(&group);
+            let changes = stores.groups.changes(key.namespace);
+            (
+                key.to_string(),
+                changes + stores.associations.changes(key.namespace),
+            )
+        };
+        let shared = sharing::groups_for(stores, namespace, &members);
         Self {
+            shared: shared.into_iter().map(changes).collect(),
             formations_lost: groups.iter().filter_map(lost).sum(),
             gateways: members.iter().filter(|member| is_gateway(member)).count(),
         }

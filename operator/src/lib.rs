@@ -39,6 +39,7 @@ pub mod reports;
 mod samples;
 pub mod secrets;
 pub mod serving;
+mod sharing;
 pub mod status;
 pub mod store;
 pub mod stores;

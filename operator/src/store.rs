@@ -175,6 +175,11 @@ impl<K: Kind> Objects<K> {
         whole.any(|(scope, _)| scope.as_ref().is_none_or(|scope| scope == namespace))
     }
 
+    /// Returns the namespaces that have their own watch. There are none if one watch covers all.
+    pub fn namespaces(&self) -> impl Iterator<Item = &str> {
+        self.scopes.keys().filter_map(Option::as_deref)
+    }
+
     /// The store of each scope.
     pub fn stores(&self) -> impl Iterator<Item = &Store<K>> {
         self.scopes.values()

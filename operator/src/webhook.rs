@@ -23,6 +23,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::cli::{Arguments, Switch};
 use crate::context::Context;
+use crate::fetch::Namespace;
 use crate::judged::Judged;
 use crate::messages::{NOT_INJECTED, POD_REFUSED};
 use crate::metrics::DecisionLabel;
@@ -113,7 +114,9 @@ async fn mutate(State(webhook): State<Webhook>, octets: Bytes) -> Result<Json<Va
     let (review, decision, all) = if is_current {
         webhook.judge(&octets, of_watches).await?
     } else {
-        let all = webhook.views.now(&namespace).await.map_err(unavailable)?;
+        let complete = |all: Namespace| all.with_shared(stores, &namespace);
+        let all = webhook.views.now(&namespace, complete).await;
+        let all = all.map_err(unavailable)?;
         webhook.judge(&octets, |_| Some(all)).await?
     };
     Ok(Json(answer(context, &review, &decision, &all, begun)))

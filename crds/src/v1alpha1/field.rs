@@ -44,13 +44,26 @@ pub(crate) const NO_DUPLICATES: (&str, &str) = (
     "must not contain duplicates",
 );
 
-/// A reference to a GetVpnGroup in the same namespace.
+/// A reference to a GetVpnGroup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupRef {
-    /// Name of the GetVpnGroup, in the same namespace.
+    /// Name of the GetVpnGroup.
     #[schemars(length(min = 1, max = 49))]
     pub name: String,
+    /// Namespace of the GetVpnGroup; by default that of this object. Only a GroupMember may set it, and the group must allow
+    /// the GroupMember's namespace in `allowedNamespaces`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 63))]
+    #[x_kube(validation = LABEL)]
+    pub namespace: Option<String>,
+}
+
+/// The rule for an object whose `groupRef` cannot leave its namespace (C64).
+pub(crate) fn local_group_ref() -> Rule {
+    Rule::new("!has(self.groupRef.__namespace__)")
+        .message("may not be set: this object must be in the namespace of the group that it names")
+        .field_path(".groupRef.namespace")
 }
 
 /// A reference to a Secret in the same namespace.

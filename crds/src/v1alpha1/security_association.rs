@@ -42,6 +42,7 @@ pub use crate::policy::Action;
     printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Accepted')].reason", description = "Why it was accepted or not", priority = 1),
 )]
 #[serde(rename_all = "camelCase")]
+#[x_kube(validation = super::field::local_group_ref())]
 pub struct SecurityAssociationSpec {
     /// The group that these rules belong to. It cannot be changed.
     #[x_kube(validation = IMMUTABLE)]

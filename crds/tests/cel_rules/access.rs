@@ -269,3 +269,45 @@ fn of_the_three_things_that_certificates_need_the_one_that_is_wrong_is_named() {
         ),
     ]);
 }
+
+#[test]
+fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates() {
+    let allowed = |value: Value| ("/spec/allowedNamespaces", value);
+    let psk = json!({ "mode": "PreSharedKey", "preSharedKeySecretRef": { "name": "psk" } });
+    run(vec![
+        case(
+            "C65",
+            &with(&group(), "/spec/authentication", psk),
+            &[allowed(json!({ "from": "Same" }))],
+            &[allowed(json!({ "from": "All" }))],
+            &[
+                "spec.allowedNamespaces: other namespaces can be allowed only when `authentication.mode` is 'Certificate' and the issuer is 'Internal'",
+            ],
+        ),
+        case(
+            "C66",
+            &group(),
+            &[allowed(json!({ "from": "Selector", "names": ["shop"] }))],
+            &[allowed(json!({ "names": ["shop"] }))],
+            &["spec.allowedNamespaces.names: `names` may be set only when `from` is 'Selector'"],
+        ),
+        case(
+            "C66, wildcard",
+            &group(),
+            &[allowed(json!({ "from": "Selector", "names": ["shop-2"] }))],
+            &[allowed(json!({ "from": "Selector", "names": ["shop-*"] }))],
+            &[
+                "spec.allowedNamespaces.names: must be names of namespaces; to allow all, set `from` to 'All'",
+            ],
+        ),
+        case(
+            "C66, nothing selected",
+            &group(),
+            &[allowed(json!({ "from": "Selector", "selector": {} }))],
+            &[allowed(json!({ "from": "Selector" }))],
+            &[
+                "spec.allowedNamespaces: `selector` or `names` must be set when `from` is 'Selector'",
+            ],
+        ),
+    ]);
+}

@@ -59,3 +59,42 @@ fn names_leave_room_for_what_is_made_from_them() {
         ),
     ]);
 }
+
+#[test]
+fn only_a_group_member_names_a_group_in_another_namespace() {
+    let from = json!({ "groupRef": { "name": "host" } });
+    let mut guest = with(&group(), "/spec/keyServersFrom", from);
+    let spec = guest["spec"].as_object_mut().expect("a spec");
+    spec.remove("keyServers");
+    spec.insert("identity".to_owned(), json!("DistinguishedName"));
+    let authorization = json!({ "mode": "Certificate", "subjects": ["CN=*"] });
+    spec.insert("authorization".to_owned(), authorization);
+    run(vec![
+        case(
+            "C64",
+            &security_association(),
+            &[],
+            &[("/spec/groupRef/namespace", json!("platform"))],
+            &[
+                "spec.groupRef.namespace: may not be set: this object must be in the namespace of the group that it names",
+            ],
+        ),
+        case(
+            "C64, key servers",
+            &guest,
+            &[],
+            &[("/spec/keyServersFrom/groupRef/namespace", json!("platform"))],
+            &[
+                "spec.keyServersFrom.groupRef.namespace: may not be set: this object must be in the namespace of the group that it names",
+            ],
+        ),
+    ]);
+    let old = with(&member(), "/spec/groupRef/namespace", json!("platform"));
+    run_update(
+        "C25",
+        &old,
+        &old,
+        &member(),
+        &["spec.groupRef: is immutable"],
+    );
+}

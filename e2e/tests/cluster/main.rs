@@ -10,6 +10,7 @@ mod injection;
 mod key_servers;
 mod migration;
 mod multicast;
+mod namespaces;
 mod network_policies;
 mod node_failures;
 mod node_members;

@@ -268,6 +268,11 @@ impl Session {
                 "GroupMember `{name}` selects pods, whose sidecars get their configuration by themselves; make one without `podSelector` for a gateway"
             )));
         }
+        if operator_core::sharing::is_foreign(&member) {
+            return Err(Failure::usage(format!(
+                "GroupMember `{name}` names a group of another namespace; create that of a gateway or VM in the group's namespace"
+            )));
+        }
         let group = &resources::group(to, &member.spec.group_ref.name).await?;
         let host = host_of(group);
         let addresses = match &group.spec.external_key_servers {

@@ -13,6 +13,7 @@ use crate::expand::{both_ways, covers};
 use crate::labels;
 use crate::rejection::Refuse as _;
 pub use crate::rejection::{Reason, Rejection};
+use crate::sharing::namespace;
 use crate::warnings::{Object, policy_warnings};
 
 /// Permit rules that users may write for a group, over all of its SecurityAssociations.
@@ -118,11 +119,6 @@ pub(crate) fn names_group(metadata: &ObjectMeta, name: &str, group: &GetVpnGroup
 /// Whether two objects are in one namespace.
 pub(crate) fn same_namespace(one: &ObjectMeta, other: &ObjectMeta) -> bool {
     namespace(one) == namespace(other)
-}
-
-/// The namespace of an object; files may leave it out.
-fn namespace(metadata: &ObjectMeta) -> &str {
-    metadata.namespace.as_deref().unwrap_or("default")
 }
 
 /// What objects are sorted by to find the older of two: their creation, then their name. Objects of a file have

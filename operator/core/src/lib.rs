@@ -30,6 +30,7 @@ pub mod rbac;
 mod rejection;
 pub mod selection;
 pub mod services;
+pub mod sharing;
 pub mod traces;
 pub mod versions;
 mod warnings;

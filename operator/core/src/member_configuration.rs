@@ -26,6 +26,7 @@ use crate::fingerprint;
 use crate::flow::ValueError;
 use crate::lists::distinct;
 use crate::member::{Surroundings, admits_probes, allow_clear, expand, presets, service_port};
+use crate::sharing::GroupKey;
 pub use common::{
     Local, external_key_servers, group_config, host_config, identity, key_server_identity,
 };
@@ -198,7 +199,10 @@ fn group(
     membership: &Membership<'_>,
     presets: Vec<Flow>,
 ) -> Result<GroupConfig, Unready> {
-    let name = group_name(membership.group);
+    let key = GroupKey::of(membership.group);
+    let namespace = membership.group.metadata.namespace.as_deref();
+    let namespace = namespace.unwrap_or(pod.namespace);
+    let name = GroupKey { namespace, ..key }.directory(pod.namespace);
     let authentication = match membership.group.spec.authentication.mode {
         AuthenticationMode::PreSharedKey => AuthenticationConfig::pre_shared_key(format!(
             "{}/{name}/{}",
@@ -218,10 +222,7 @@ fn group(
     rekey_sources.sort_unstable();
     let local = Local {
         key_servers: key_servers(pod, primary, membership)?,
-        key_server_identities: vec![key_server_identity(
-            group_name(membership.host),
-            pod.namespace,
-        )],
+        key_server_identities: vec![key_server_identity(group_name(membership.host), namespace)],
         authentication,
         clear: presets,
         others: Some(receivers(pod, &membership.receivers)),

@@ -13,6 +13,7 @@ use crate::group::{
 };
 use crate::labels::{self, Labels};
 use crate::rejection::Refuse;
+use crate::sharing::{self, GroupKey};
 
 /// The field by which objects name their group.
 const GROUP_REF: &str = "spec.groupRef.name";
@@ -74,6 +75,16 @@ pub fn validate<'a>(
     associations: &'a [impl Borrow<SecurityAssociation>],
     members: &'a [impl Borrow<GroupMember>],
 ) -> Judgement<'a> {
+    validate_with_shared(groups, associations, members, &[] as &[GetVpnGroup])
+}
+
+/// Like [`validate`], for the objects of one namespace. `shared` are the groups of other namespaces that allow it.
+pub fn validate_with_shared<'a>(
+    groups: &'a [impl Borrow<GetVpnGroup>],
+    associations: &'a [impl Borrow<SecurityAssociation>],
+    members: &'a [impl Borrow<GroupMember>],
+    shared: &[impl Borrow<GetVpnGroup>],
+) -> Judgement<'a> {
     let groups: Vec<&GetVpnGroup> = groups.iter().map(Borrow::borrow).collect();
     let associations: Vec<&SecurityAssociation> = associations.iter().map(Borrow::borrow).collect();
     let judge = |group: &&'a GetVpnGroup| judge(group, &groups, &associations);
@@ -89,18 +100,31 @@ pub fn validate<'a>(
     }
     let key_servers = labels_of_key_servers(&groups);
     for member in members.iter().map(Borrow::borrow) {
-        let wanted = &member.spec.group_ref.name;
-        let mut all = judged.iter_mut();
-        let Some(judged) = all.find(|it| names_group(&member.metadata, wanted, it.group)) else {
-            strays.push(not_found(member, GROUP_REF, wanted));
-            continue;
+        let wanted = GroupKey::of_member(member);
+        let judged = judged
+            .iter_mut()
+            .find(|it| GroupKey::of(it.group) == wanted);
+        let given = judged.as_ref().map(|it| it.group);
+        let group = if sharing::is_foreign(member) {
+            let own = sharing::namespace(&member.metadata);
+            let mut shared = shared.iter().map(Borrow::borrow);
+            let group = given
+                .filter(|group| sharing::may_allow(group, own))
+                .or_else(|| shared.find(|group| GroupKey::of(group) == wanted));
+            sharing::check(member, group)
+        } else {
+            given.ok_or_else(|| not_found(member, GROUP_REF, wanted.name))
         };
-        let checked = check_order(member, judged.host.unwrap_or(judged.group))
-            .and_then(|()| check_nat_traversal(member, judged.group))
-            .and_then(|()| check_selector(member, &key_servers));
-        match checked {
-            Ok(()) => judged.members.push(member),
-            Err(rejection) => strays.push(rejection),
+        let host = judged.as_ref().and_then(|it| it.host);
+        let checked = group.and_then(|group| {
+            check_order(member, host.unwrap_or(group))?;
+            check_nat_traversal(member, group)?;
+            check_selector(member, &key_servers)
+        });
+        match (checked, judged) {
+            (Ok(()), Some(judged)) => judged.members.push(member),
+            (Ok(()), None) => {}
+            (Err(rejection), _) => strays.push(rejection),
         }
     }
     Judgement {

@@ -1,7 +1,7 @@
 //! NetworkPolicies in addresses and ports, for members that enforce them inside of encrypted packets.
 //!
-//! A policy selects pods, here and at the other end. A group is in one namespace, so the other ends of encrypted packets are
-//! members of the same namespace, and what is behind gateways, which only an `ipBlock` can mean.
+//! A policy selects pods, here and at the other end. The other ends of encrypted packets are members in the namespaces that take
+//! part in the pod's groups, and hosts behind gateways, which only an `ipBlock` can select.
 
 pub(crate) mod transport;
 
@@ -31,15 +31,15 @@ pub use transport::for_the_network;
 pub struct PolicyPod<'a> {
     pub pod: &'a Pod,
     pub addresses: &'a [IpAddr],
+    /// The labels of its namespace.
+    pub namespace: &'a Labels,
 }
 
-/// What `policies`, those of the pod's namespace, allow it. `members` are the pods of the namespace that may be at the other end of an
-/// encrypted packet; `namespace` has the labels of the namespace.
+/// Returns what `policies`, those of the pod's namespace, allow it. `members` may be at the other end of an encrypted packet.
 pub fn allowed<'a>(
     own: PolicyPod<'_>,
     policies: impl IntoIterator<Item = &'a NetworkPolicy>,
     members: &[PolicyPod<'_>],
-    namespace: &Labels,
 ) -> NetworkPolicies {
     let mut allowed = NetworkPolicies::default();
     for policy in policies {
@@ -47,11 +47,7 @@ pub fn allowed<'a>(
         if !selects(spec.pod_selector.as_ref(), labels::of(&own.pod.metadata)) {
             continue;
         }
-        let scene = Scene {
-            own,
-            members,
-            namespace,
-        };
+        let scene = Scene { own, members };
         let (ingress, egress) = directions(spec);
         if ingress {
             let rules = spec.ingress.iter().flatten();
@@ -114,7 +110,6 @@ fn selects(selector: Option<&LabelSelector>, own: &Labels) -> bool {
 struct Scene<'a> {
     own: PolicyPod<'a>,
     members: &'a [PolicyPod<'a>],
-    namespace: &'a Labels,
 }
 
 impl Scene<'_> {
@@ -179,16 +174,19 @@ impl Scene<'_> {
 
     /// The members that one of `peers` selects; all when there are none.
     fn selected(&self, peers: &[NetworkPolicyPeer]) -> Vec<&PolicyPod<'_>> {
-        let selects_pod = |peer: &NetworkPolicyPeer, labels: &Labels| {
+        let selects_pod = |peer: &NetworkPolicyPeer, member: &PolicyPod<'_>| {
+            let metadata = &member.pod.metadata;
+            let in_namespace = match &peer.namespace_selector {
+                Some(selector) => selects(Some(selector), member.namespace),
+                None => metadata.namespace == self.own.pod.metadata.namespace,
+            };
             peer.ip_block.is_none()
-                && selects(peer.namespace_selector.as_ref(), self.namespace)
-                && selects(peer.pod_selector.as_ref(), labels)
+                && in_namespace
+                && selects(peer.pod_selector.as_ref(), labels::of(metadata))
         };
         let members = self.members.iter();
-        let selected = members.filter(|member| {
-            let labels = labels::of(&member.pod.metadata);
-            peers.is_empty() || peers.iter().any(|peer| selects_pod(peer, labels))
-        });
+        let selected = members
+            .filter(|member| peers.is_empty() || peers.iter().any(|it| selects_pod(it, member)));
         selected.collect()
     }
 }

@@ -21,6 +21,7 @@ use crate::fingerprint;
 use crate::flow::ValueError;
 use crate::group::ValidatedGroup;
 use crate::lists::join;
+pub use authorization::keep_to_namespaces;
 
 /// Window of time-based anti-replay when none is set, in milliseconds.
 const DEFAULT_WINDOW_MS: u32 = 5_000;

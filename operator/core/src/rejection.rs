@@ -22,6 +22,8 @@ pub enum Reason {
     LimitExceeded,
     /// No SecurityAssociation names the group.
     NoSecurityAssociations,
+    /// The group is in another namespace, and does not allow this one.
+    NotAllowed,
     /// Another object of the group has the same `order`.
     OrderConflict,
     /// A Deny in front hides every Permit of the object.
@@ -40,6 +42,7 @@ impl Reason {
             Self::LifetimeConflict => "LifetimeConflict",
             Self::LimitExceeded => "LimitExceeded",
             Self::NoSecurityAssociations => "NoSecurityAssociations",
+            Self::NotAllowed => "NotAllowed",
             Self::OrderConflict => "OrderConflict",
             Self::Shadowed => "Shadowed",
         }

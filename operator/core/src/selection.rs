@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::conditions::holds;
-use crate::labels;
+use crate::{labels, sharing};
 
 /// The condition of a GroupMember of a gateway or VM. It stays while there is the GroupMember.
 pub const GATEWAY: &str = "Gateway";
@@ -151,7 +151,7 @@ pub fn pod_selectors<'a>(
     const MOST: usize = 5_000;
     let of_group = members
         .into_iter()
-        .filter(|member| member.spec.group_ref.name == group);
+        .filter(|member| member.spec.group_ref.name == group && !sharing::is_foreign(member));
     let selectors = Selectors::new(of_group.take(MOST));
     let selector = |member: &&GroupMember| {
         let selector = member.spec.pod_selector.clone();

@@ -48,9 +48,22 @@ pub struct Candidate {
     /// Members are behind it, or may come to be.
     leads_to_members: bool,
     addresses: Vec<IpAddr>,
+    /// Those of `addresses` that are in `spec.externalIPs`.
+    external_addresses: Vec<IpAddr>,
     affinity_seconds: Option<u32>,
     only_this_node: bool,
     ports: Vec<CandidatePort>,
+}
+
+impl Candidate {
+    /// Returns the Service for pods of other namespaces. The author of a Service can write any address into `externalIPs`, and
+    /// must not redirect their traffic.
+    pub fn for_other_namespaces(&self) -> Self {
+        let mut service = self.clone();
+        let external = std::mem::take(&mut service.external_addresses);
+        service.addresses.retain(|it| !external.contains(it));
+        service
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -176,6 +189,9 @@ fn candidate(
         ),
         leads_to_members,
         addresses,
+        external_addresses: (spec.external_ips.iter().flatten())
+            .filter_map(|address| address.parse().ok())
+            .collect(),
         affinity_seconds,
         only_this_node: spec.internal_traffic_policy.as_deref() == Some("Local"),
         ports,

@@ -1,32 +1,35 @@
 //! Brings one group to what its resource asks for: key servers, Secrets, policy, rekeys on request, status and Events.
 
 mod admission;
+mod census;
 mod departures;
 mod evictions;
 mod key_server_set;
 mod program;
 #[cfg(test)]
 pub(super) mod tests;
+mod withdrawals;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crds::pod::ENROLMENT_CONFIG_MAP;
 use crds::policy::GroupPolicy;
-use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberSelector};
+use crds::v1alpha1::{GetVpnGroup, MemberSelector};
 use kube::runtime::controller::Action;
 use kube::runtime::finalizer::{Event, finalizer};
 use kube::{Api, ResourceExt};
 use operator_core::group::Rejection;
-use operator_core::group_member::pods::{MemberPod, concerned, is_left_behind};
 use operator_core::key_server::events::notices;
 use operator_core::key_server::inputs::guests;
 use operator_core::key_server::ownership::Foreign;
 use operator_core::key_server::rollout::Step;
 use operator_core::key_server::status::{self as group_status, Facts, Failure, Host, Members};
 use operator_core::namespace::JudgedGroup;
-use operator_core::selection::{Selectors, pod_selectors};
+use operator_core::selection::pod_selectors;
+use operator_core::sharing::GroupKey;
 use operator_core::{labels, policy};
 
 use super::worker::{Memory, Worker};
@@ -35,10 +38,10 @@ use crate::ca_bundle;
 use crate::error::Error;
 use crate::fetch::Namespace;
 use crate::judged::Findings;
-use crate::observations::Rows;
+use crate::sharing;
 use crate::status::{self, now};
 use key_server_set::{Fault, SetState};
-use program::Programmed;
+use program::{Programmed, Wanted};
 
 /// How often key servers are asked while nothing is under way: they tell nobody by themselves.
 pub(super) const PERIOD: Duration = Duration::from_secs(10);
@@ -120,16 +123,21 @@ impl Reconciliation<'_> {
         self.validate(judged, all);
         let mut set = self.reconcile_key_servers(judged, all, memory).await;
         self.check_enrolment();
-        let policy = self.policy(findings);
-        let programmed = self.push_policy(judged, policy, &mut set, memory).await;
-        let members = &findings.catalog.members;
-        let members = self.count_members(members, programmed.rows.as_deref(), memory);
+        let admitted = sharing::admitted_namespaces(stores, self.group);
+        let policy = self.policy(findings, admitted.as_ref());
+        let policy = policy.as_deref();
+        let wanted = Wanted {
+            policy,
+            namespaces: admitted.as_ref(),
+        };
+        let programmed = self.push_policy(judged, wanted, &mut set, memory).await;
+        let rows = programmed.rows.as_deref();
+        let members = census::count(&self.worker.context, self.group, rows, memory);
         let observations = &self.worker.observations;
         if observations.put(self.own, self.name, programmed.rows.clone()) {
-            for member in &judged.members {
-                let members = &self.worker.queues.members;
-                members.push(self.own, &member.name_any());
-            }
+            let mut members = stores.members.all();
+            members.retain(|member| GroupKey::of_member(member) == GroupKey::of(self.group));
+            self.worker.queues.members.push_all(members);
         }
         let selectors = pod_selectors(all.members.iter().map(AsRef::as_ref), self.name);
         self.write_status(judged, policy, &set, &programmed, members, selectors)
@@ -218,12 +226,24 @@ impl Reconciliation<'_> {
         }
     }
 
-    fn policy<'a>(&mut self, findings: &'a Findings<'_>) -> Option<&'a GroupPolicy> {
+    /// Returns the policy for the key servers, which admit only members of the `admitted` namespaces.
+    fn policy<'a>(
+        &mut self,
+        findings: &'a Findings<'_>,
+        admitted: Option<&BTreeSet<String>>,
+    ) -> Option<Cow<'a, GroupPolicy>> {
         if !self.refusals.is_empty() {
             return None;
         }
         match findings.policies.get(self.name)? {
-            Ok(policy) => Some(policy),
+            Ok(policy) => {
+                let mut policy = Cow::Borrowed(policy);
+                if let Some(namespaces) = admitted {
+                    let authorization = &mut policy.to_mut().authorization;
+                    policy::keep_to_namespaces(self.group, authorization, namespaces);
+                }
+                Some(policy)
+            }
             Err(error) => {
                 self.stall("PolicyRejected", error.to_string());
                 None
@@ -234,7 +254,7 @@ impl Reconciliation<'_> {
     async fn push_policy(
         &mut self,
         judged: &JudgedGroup<'_>,
-        policy: Option<&GroupPolicy>,
+        wanted: Wanted<'_>,
         set: &mut SetState,
         memory: &mut Memory,
     ) -> Programmed {
@@ -250,7 +270,7 @@ impl Reconciliation<'_> {
         }
         let done = &mut programmed;
         let asked =
-            program::program(worker, self.group, policy, dialled, observed, memory, done).await;
+            program::program(worker, self.group, wanted, dialled, observed, memory, done).await;
         if let Err(error) = asked {
             self.retried.get_or_insert(error.to_string());
         }
@@ -311,60 +331,5 @@ impl Reconciliation<'_> {
             self.worker.emit(group, notices(&before, &status)).await;
         }
         Ok(())
-    }
-
-    fn count_members(
-        &self,
-        all: &Selectors<'_>,
-        rows: Option<&Rows>,
-        memory: &mut Memory,
-    ) -> Members {
-        let (worker, own, group) = (self.worker, self.own, self.name);
-        let stores = &worker.context.stores;
-        let identity = |pod: &str| crds::pod::identity(pod, own).to_ascii_lowercase();
-        let mut pods = BTreeSet::new();
-        let mut counted = Members::default();
-        let mut in_pods = 0;
-        let now = now();
-        for pod in stores.pods.within(own) {
-            let of_group = |member: &&GroupMember| member.spec.group_ref.name == group;
-            if !concerned(&pod, all).iter().any(of_group) {
-                // It is of this group if the key servers know it.
-                let name = pod.name_any();
-                if rows.is_some_and(|rows| rows.contains_key(&identity(&name)))
-                    && is_left_behind(&pod, all)
-                {
-                    counted.left_behind.push(name);
-                }
-                continue;
-            }
-            let Some(view) = MemberPod::new(&pod) else {
-                continue;
-            };
-            let identity = identity(&view.name);
-            pods.insert(view.name.clone());
-            let listed = rows.map(|rows| rows.contains_key(&identity));
-            in_pods += usize::from(listed == Some(true));
-            counted.count(
-                &view,
-                view.is_registered(listed),
-                worker.context.reports.of_pod(own, &view),
-                &worker.context.arguments.sidecar_image,
-                &now,
-            );
-        }
-        if let Some(rows) = rows {
-            // Gateways and machines outside of the cluster are known only once they are registered.
-            counted.expected += rows.len().saturating_sub(in_pods);
-            let mut by_key_server: BTreeMap<String, usize> = BTreeMap::new();
-            for row in rows.values() {
-                *by_key_server.entry(row.key_server.clone()).or_default() += 1;
-            }
-            memory.by_key_server = by_key_server;
-            memory.pods.retain(|pod| rows.contains_key(&identity(pod)));
-        }
-        memory.pods.append(&mut pods);
-        counted.by_key_server.clone_from(&memory.by_key_server);
-        counted
     }
 }

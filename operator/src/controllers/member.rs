@@ -19,6 +19,7 @@ use operator_core::group_member::status::{Facts, PODS_STARTING, REGISTERED, stat
 use operator_core::injection::{Circumstances, admits_pods, allowed};
 use operator_core::labels;
 use operator_core::selection::{Selectors, belongs};
+use operator_core::sharing::GroupKey;
 use runtime::lock;
 
 use super::worker::Worker;
@@ -28,6 +29,7 @@ use crate::context::Context;
 use crate::error::Error;
 use crate::node_agents::running_nodes;
 use crate::node_agents::running_pods::{is_on_node, join};
+use crate::sharing;
 use crate::status::{self, now};
 use crate::unmarked::Pods;
 
@@ -52,11 +54,11 @@ pub(super) async fn reconcile(
     let judged = context.judgements.within(stores, &own);
     let findings = judged.borrow_dependent();
     let rejection = findings.judgement.rejection("GroupMember", &name);
-    let group = &object.spec.group_ref.name;
-    let group_object = stores.groups.get(&own, group);
-    let group_object = group_object.filter(|it| it.metadata.deletion_timestamp.is_none());
+    // A namespace learns nothing about a group that does not allow it.
+    let group = findings.catalog.group_of(&object).map(GroupKey::of);
+    let group_object = group.and_then(|key| sharing::group(stores, key));
     let members = &findings.catalog.members;
-    let registered = worker.observations.get(&own, group);
+    let registered = group.and_then(|key| worker.observations.get(key.namespace, key.name));
     let marked = stores.pods.within(&own);
     let agents = running_nodes(context);
     let (pods, places): (Vec<MemberPod>, Vec<Place>) = marked
@@ -78,7 +80,9 @@ pub(super) async fn reconcile(
         })
         .unzip();
     // A group without a policy says itself why.
-    let policy = findings.policies.get(group.as_str());
+    let of_group = group.map(|key| (context.judgements.within(stores, key.namespace), key.name));
+    let of_group = of_group.as_ref();
+    let policy = of_group.and_then(|(judged, name)| judged.borrow_dependent().policies.get(name));
     let in_clear =
         policy.and_then(|policy| coverage::finding(policy.as_ref().ok()?, &object, &places));
     let reports: BTreeMap<_, _> = pods

@@ -7,6 +7,7 @@ use kube::ResourceExt;
 use operator_core::group_member::pods::concerned;
 use operator_core::labels;
 use operator_core::selection::Selectors;
+use operator_core::sharing::GroupKey;
 use tokio::sync::broadcast::Receiver;
 use tokio::task::JoinSet;
 
@@ -41,16 +42,20 @@ pub(super) fn start(context: &Context, queues: &Arc<Queues>, tasks: &mut JoinSet
     listeners.users(&stores.members, |queues, _, member| {
         let namespace = member.namespace().unwrap_or_default();
         queues.members.push(&namespace, &member.name_any());
-        queues.groups.push(&namespace, &member.spec.group_ref.name);
+        let group = GroupKey::of_member(member);
+        queues.groups.push(group.namespace, group.name);
     });
     listeners.listen(stores.pods.touched(), |queues, stores, touch| {
         pod(queues, stores, touch.object());
     });
     if let Some(namespaces) = &stores.namespaces {
-        // Its labels say whether its pods get sidecars.
+        // Its labels say whether its pods get sidecars, and which groups allow it.
         listeners.listen(namespaces.touched(), |queues, stores, touch| {
             let namespace = touch.object().name_any();
             queues.members.push_all(stores.members.within(&namespace));
+            let groups = stores.groups.all().into_iter();
+            let shared = groups.filter(|group| group.spec.allowed_namespaces.is_some());
+            queues.groups.push_all(shared);
         });
     }
     listeners.owned(&stores.sets);
@@ -73,8 +78,11 @@ fn related(queues: &Queues, stores: &Stores, namespace: &str, group: impl Fn(&st
     let mut associations = stores.associations.within(namespace);
     associations.retain(|association| group(&association.spec.group_ref.name));
     queues.associations.push_all(associations);
-    let mut members = stores.members.within(namespace);
-    members.retain(|member| group(&member.spec.group_ref.name));
+    let mut members = stores.members.all();
+    members.retain(|member| {
+        let key = GroupKey::of_member(member);
+        key.namespace == namespace && group(key.name)
+    });
     queues.members.push_all(members);
 }
 
@@ -100,7 +108,8 @@ fn pod(queues: &Queues, stores: &Stores, pod: &Pod) {
         let all = Selectors::new(all.iter().map(AsRef::as_ref));
         for member in concerned(pod, &all) {
             queues.members.push(&namespace, &member.name_any());
-            queues.census.call(&namespace, &member.spec.group_ref.name);
+            let group = GroupKey::of_member(member);
+            queues.census.call(group.namespace, group.name);
         }
     }
 }

@@ -55,7 +55,7 @@ pub(super) struct Memory {
     pub(super) evicted: Option<EvictedStatus>,
     /// Members by the key server they registered with, as last listed.
     pub(super) by_key_server: BTreeMap<String, usize>,
-    /// Names of the group's pods, and of earlier ones whose members are listed still.
+    /// Identities of the group's pods, and of earlier ones whose members are listed still.
     pub(super) pods: BTreeSet<String>,
     /// Version of the Secret whose signing key was last seen to be the group's, and the key's fingerprint.
     pub(super) signing_key: Option<(Option<String>, Option<String>)>,

@@ -19,10 +19,8 @@ use tokio::task::JoinSet;
 
 use super::changes::{Changes, TOGETHER, pod_changes};
 use crate::context::Context;
+use crate::sharing;
 use crate::store::{self, Objects};
-
-/// The label that every namespace has, with its name.
-const NAME: &str = "kubernetes.io/metadata.name";
 
 /// Everything that was found. Clones share it.
 #[derive(Clone, Default)]
@@ -175,10 +173,10 @@ fn wanted(context: &Context) -> BTreeMap<Question, BTreeSet<String>> {
 
 /// The namespaces whose pods may be read, with their labels; none before they are listed. Where only some are looked after,
 /// nothing is known of them but their names.
-pub(super) fn namespaces(context: &Context) -> Option<Vec<(String, Labels)>> {
+fn namespaces(context: &Context) -> Option<Vec<(String, Labels)>> {
     let Some(namespaces) = &context.stores.namespaces else {
         let names = context.arguments.watch_namespaces.iter();
-        let labels = |name: &String| Labels::from([(NAME.to_owned(), name.clone())]);
+        let labels = |name| sharing::namespace_labels(&context.stores, name);
         return Some(names.map(|name| (name.clone(), labels(name))).collect());
     };
     let all = namespaces.all().into_iter();
@@ -200,6 +198,7 @@ mod tests {
     use serde_json::{Value, json};
     use tokio::sync::Semaphore;
 
+    use super::super::changes::Listeners;
     use super::*;
     use crate::cli::Arguments;
     use crate::metrics::Metrics;
@@ -252,7 +251,8 @@ mod tests {
         context.stores.members.ready().await;
         let member = context.stores.members.get("shop", "web").expect("listed");
         assert_eq!(found.ends(&context, &member), None);
-        let mut news = changes.within("shop");
+        let mut news = Listeners::default();
+        news.follow(&changes, || ["shop".to_owned()].into());
         told.add_permits(1);
         news.next().await;
         let address = "10.0.0.9".parse().expect("an address");

@@ -1,20 +1,24 @@
 //! Tells those who wait that configurations may have changed, each of what concerns its own namespace.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use crds::v1alpha1::GroupMember;
+use futures::future::select_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use operator_core::group_member::pods::has_ended;
 use operator_core::labels;
 use operator_core::node_context::{place, probe_sources};
 use operator_core::services::{Candidate, SERVICE_NAME};
+use operator_core::sharing::GroupKey;
 use runtime::lock;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::api::Kind;
+use crate::sharing;
 use crate::store::{self, Objects, Touch};
 use crate::stores::Stores;
 
@@ -43,20 +47,33 @@ struct Namespace {
     services: Option<(u64, Arc<[Candidate]>)>,
 }
 
-/// Listens to one namespace.
-pub(super) struct Listener {
-    last: watch::Receiver<u64>,
-}
+/// Listens to some namespaces.
+#[derive(Default)]
+pub(super) struct Listeners(HashMap<String, watch::Receiver<u64>>);
 
-impl Listener {
-    /// What happened until now was seen.
-    pub(super) fn seen(&mut self) {
-        self.last.borrow_and_update();
+impl Listeners {
+    /// Marks all changes as seen, and also listens to the namespaces that `wanted` returns.
+    pub(super) fn follow(&mut self, changes: &Changes, wanted: impl Fn() -> BTreeSet<String>) {
+        for last in self.0.values_mut() {
+            last.mark_unchanged();
+        }
+        // A change before the subscription may have added another namespace.
+        loop {
+            let before = self.0.len();
+            for namespace in wanted() {
+                let entry = self.0.entry(namespace);
+                entry.or_insert_with_key(|namespace| changes.within(namespace));
+            }
+            if self.0.len() == before {
+                return;
+            }
+        }
     }
 
-    /// Waits for something that was not seen, and until it is quiet for a moment.
+    /// Waits for a change that was not seen, and then for those that belong to it.
     pub(super) async fn next(&mut self) {
-        if self.last.changed().await.is_err() {
+        let changes = self.0.values_mut().map(|last| Box::pin(last.changed()));
+        if select_all(changes).await.0.is_err() {
             // The process ends.
             std::future::pending::<()>().await;
         }
@@ -70,7 +87,7 @@ impl Changes {
     }
 
     /// Listens to a namespace from now on.
-    pub(super) fn within(&self, namespace: &str) -> Listener {
+    fn within(&self, namespace: &str) -> watch::Receiver<u64> {
         let mut known = self.known();
         let count = known.count;
         let here = known
@@ -80,9 +97,7 @@ impl Changes {
                 last: watch::channel(count).0,
                 services: None,
             });
-        Listener {
-            last: here.last.subscribe(),
-        }
+        here.last.subscribe()
     }
 
     /// The Services that members of a namespace may have to translate. `find` looks once after each change, for all who
@@ -135,20 +150,25 @@ impl Changes {
 /// Listens to everything that configurations are made from, as `tasks`.
 pub fn follow(stores: &Stores, tasks: &mut JoinSet<()>) -> Changes {
     let changes = Changes::default();
-    listen(&stores.groups, &changes, tasks, |_| true);
-    listen(&stores.associations, &changes, tasks, |_| true);
-    listen(&stores.members, &changes, tasks, |_| true);
+    listen_in(&stores.groups, stores, &changes, tasks, with_foreign);
+    listen_in(&stores.associations, stores, &changes, tasks, with_foreign);
+    // All members of a group listen to its namespace.
+    listen_in(&stores.members, stores, &changes, tasks, |_, member| {
+        let own = member.metadata.namespace.clone();
+        own.into_iter().chain([group_namespace(member)]).collect()
+    });
     listen(&stores.pods, &changes, tasks, pod_changes());
     listen(&stores.services, &changes, tasks, |_| true);
     listen(&stores.slices, &changes, tasks, |_| true);
     listen(&stores.network_policies, &changes, tasks, |_| true);
     if let Some(namespaces) = &stores.namespaces {
-        // NetworkPolicies look at the labels of a namespace.
-        let changes = changes.clone();
-        tasks.spawn(store::listen(namespaces.touched(), move |touch| {
-            let object = touch.as_ref().map(Touch::object);
-            changes.touch(object.and_then(|it| it.metadata.name.as_deref()));
-        }));
+        // NetworkPolicies and `allowedNamespaces` select namespaces by their labels.
+        listen_in(namespaces, stores, &changes, tasks, |stores, namespace| {
+            let name = namespace.metadata.name.clone().unwrap_or_default();
+            let members = stores.members.within(&name);
+            let of_groups = members.iter().map(|it| group_namespace(it));
+            of_groups.chain([name]).collect()
+        });
     }
     listen(&stores.nodes, &changes, tasks, node_changes());
     changes
@@ -193,6 +213,37 @@ fn listen<K: Kind>(
     }));
 }
 
+/// Passes on each change to the namespaces that `concerned` returns.
+fn listen_in<K: Kind>(
+    objects: &Objects<K>,
+    stores: &Stores,
+    changes: &Changes,
+    tasks: &mut JoinSet<()>,
+    concerned: fn(&Stores, &K) -> BTreeSet<String>,
+) {
+    let (stores, changes) = (stores.clone(), changes.clone());
+    tasks.spawn(store::listen(objects.touched(), move |touch| match touch {
+        Some(touch) => {
+            for namespace in concerned(&stores, touch.object()) {
+                changes.touch(Some(&namespace));
+            }
+        }
+        None => changes.touch(None),
+    }));
+}
+
+/// Returns the namespace of an object, and the namespaces whose GroupMembers name a group in it.
+fn with_foreign<K: Kind>(stores: &Stores, object: &K) -> BTreeSet<String> {
+    let own = object.meta().namespace.clone().unwrap_or_default();
+    let members = sharing::foreign_members(stores, &own).into_iter();
+    let others = members.filter_map(|member| member.metadata.namespace.clone());
+    others.chain([own]).collect()
+}
+
+fn group_namespace(member: &GroupMember) -> String {
+    GroupKey::of_member(member).namespace.to_owned()
+}
+
 /// The namespace whose members an object concerns; none when it concerns all, as nodes and the API server do.
 fn concerned(object: &ObjectMeta) -> Option<&str> {
     let (namespace, service) = API_SERVER;
@@ -222,9 +273,9 @@ mod tests {
         let (mut red, mut blue) = (changes.within("red"), changes.within("blue"));
         let mut woken = |object: &ObjectMeta| {
             changes.touch(concerned(object));
-            let woken = [&red, &blue].map(|one| one.last.has_changed().expect("a sender"));
-            red.seen();
-            blue.seen();
+            let woken = [&red, &blue].map(|one| one.has_changed().expect("a sender"));
+            red.mark_unchanged();
+            blue.mark_unchanged();
             woken
         };
         assert_eq!(woken(&object(Some("red"), "web-0")), [true, false]);

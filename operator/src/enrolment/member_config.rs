@@ -1,8 +1,9 @@
 //! The configuration of a pod's member, from everything that the watches show.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use crds::enrolment::WatchAnswer;
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, MulticastDelivery};
@@ -11,7 +12,9 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use kube::runtime::reflector::Store;
 use operator_core::bypass_pods::written_out;
-use operator_core::group_member::pods::{MemberPod as MemberState, addresses, concerned};
+use operator_core::group_member::pods::{
+    MemberPod as MemberState, addresses, concerned, has_member_on_node,
+};
 use operator_core::injection::{Catalog, Joined, joined};
 use operator_core::key_server::{build, ownership};
 use operator_core::lists::distinct;
@@ -24,13 +27,14 @@ use operator_core::selection::PodLabels;
 use operator_core::services::{
     ALL_NETWORKS, Candidate, MemberPod, Place, candidates, for_place, left_to_node, ruled_networks,
 };
+use operator_core::sharing::{GroupKey, requires_node};
 use operator_core::{labels, names};
 
 use super::caller::Caller;
 use super::changes::API_SERVER;
 use super::{Enrolment, Refused, network_policies};
 use crate::context::Context;
-use crate::fetch::Namespace;
+use crate::sharing;
 use crate::stores::Stores;
 
 /// What a pod gets.
@@ -56,32 +60,44 @@ pub(super) fn of(
     }
     let pod: &Pod = &caller.pod;
     let judged = context.judgements.within(stores, namespace);
-    let (all, catalog) = (judged.borrow_owner(), &judged.borrow_dependent().catalog);
+    let catalog = &judged.borrow_dependent().catalog;
     let joined = joined(pod, &memberships(catalog, pod)?, catalog);
     if let Some(member) = joined.left_out.first()
         && (joined.members.is_empty() || holds_another(held, &joined, catalog))
     {
-        return Err(match catalog.group_of(member) {
-            None => no_group(&member.spec.group_ref.name),
-            Some(_) => Refused::not_ready(format!(
+        return Err(Refused::not_ready(match catalog.check(member) {
+            Err(conflict) => conflict.to_string(),
+            Ok(_) => format!(
                 "the pod cannot take part by GroupMember `{}` as it is; make it again",
                 member.name_any()
-            )),
-        });
+            ),
+        }));
     }
-    let whole = joined
-        .members
-        .into_iter()
-        .map(|member| membership(enrolment, catalog, namespace, member))
+    let groups = joined.members.iter();
+    let groups = groups.map(|member| group_and_host(stores, catalog, pod, member));
+    let groups = groups.collect::<Result<Vec<_>, _>>()?;
+    let whole = (joined.members.iter().zip(&groups))
+        .map(|(member, (group, host))| membership(enrolment, member, group, host))
         .collect::<Result<Vec<_>, _>>()?;
+    let namespaces: BTreeSet<String> = groups
+        .iter()
+        .flat_map(|(group, _)| sharing::namespaces(stores, group))
+        .chain([namespace.to_owned()])
+        .collect();
     let addresses = addresses(pod);
     let (mut surroundings, place) = around(context, caller);
-    let services = enrolment
-        .changes
-        .services(namespace, || services(stores, all, namespace));
+    let mut services = Vec::new();
+    for other in &namespaces {
+        let found = (enrolment.changes).services(other, || self::services(context, other));
+        if other == namespace {
+            services.extend_from_slice(&found);
+        } else {
+            services.extend(found.iter().map(Candidate::for_other_namespaces));
+        }
+    }
     let own: Vec<&GroupMember> = whole.iter().map(|it| &*it.member).collect();
-    surroundings.network_policies = network_policies::of(context, caller, &own)?;
-    let left_to_node = left_to_node(&own, &all.associations, &surroundings);
+    surroundings.network_policies = network_policies::of(stores, caller, &own, &namespaces)?;
+    let left_to_node = left_to_node(&own, catalog.associations(), &surroundings);
     let translated = for_place(&services, &place, &left_to_node);
     let identity = PodIdentity {
         name: &caller.key.name,
@@ -103,7 +119,10 @@ pub(super) fn of(
 }
 
 /// The Services of the namespace that its members may have to translate.
-fn services(stores: &Stores, all: &Namespace, namespace: &str) -> Vec<Candidate> {
+fn services(context: &Context, namespace: &str) -> Vec<Candidate> {
+    let stores = &context.stores;
+    let judged = context.judgements.within(stores, namespace);
+    let (all, catalog) = (judged.borrow_owner(), &judged.borrow_dependent().catalog);
     let services = stores.services.within(namespace);
     let slices = stores.slices.within(namespace);
     let services: Vec<&Service> = services.iter().map(AsRef::as_ref).collect();
@@ -118,17 +137,13 @@ fn services(stores: &Stores, all: &Namespace, namespace: &str) -> Vec<Candidate>
         })
         .collect();
     let members: Vec<&GroupMember> = all.members.iter().map(AsRef::as_ref).collect();
-    let mut networks = ruled_networks(&all.associations);
+    let mut networks = ruled_networks(catalog.associations());
     let mut groups = all.groups.iter();
     if groups.any(|group| group.spec.external_key_servers.is_some()) {
         // Their rules may name any.
         networks.extend(ALL_NETWORKS);
     }
     candidates(&services, &slices, &in_group, &members, &networks)
-}
-
-fn no_group(name: &str) -> Refused {
-    Refused::not_ready(format!("there is no GetVpnGroup `{name}` in the namespace"))
 }
 
 /// Whether one of the groups `held` is none of those that the pod has `joined`. Somebody deleted or changed it: without its
@@ -151,19 +166,38 @@ fn memberships<'a>(catalog: &Catalog<'a>, pod: &Pod) -> Result<Vec<&'a GroupMemb
     Err(Refused::forbidden("NotSelected", message))
 }
 
+/// Returns the group of `member`, and the group whose key servers serve it.
+fn group_and_host<'a>(
+    stores: &Stores,
+    catalog: &Catalog<'a>,
+    pod: &Pod,
+    member: &GroupMember,
+) -> Result<(&'a GetVpnGroup, Arc<GetVpnGroup>), Refused> {
+    let group = catalog.check(member);
+    let group = group.map_err(|conflict| Refused::not_ready(conflict.to_string()))?;
+    let mut key = GroupKey::of(group);
+    // The GroupMember may have had another placement when the pod was created.
+    if requires_node(group, &pod.namespace().unwrap_or_default()) && !has_member_on_node(pod) {
+        return Err(Refused::not_ready(format!(
+            "GetVpnGroup `{key}` allows other namespaces only through node agents, and this pod has a sidecar; create the pod again"
+        )));
+    }
+    if let Some(from) = &group.spec.key_servers_from {
+        key.name = &from.group_ref.name;
+    }
+    let host = sharing::group(stores, key);
+    let missing = || Refused::not_ready(format!("there is no GetVpnGroup `{key}`"));
+    Ok((group, host.ok_or_else(missing)?))
+}
+
 fn membership<'a>(
     enrolment: &Enrolment,
-    catalog: &Catalog<'a>,
-    namespace: &str,
     member: &'a GroupMember,
+    group: &'a GetVpnGroup,
+    host: &'a GetVpnGroup,
 ) -> Result<Membership<'a>, Refused> {
     let stores = &enrolment.context.stores;
-    let named = |name: &str| catalog.group(name).ok_or_else(|| no_group(name));
-    let group = named(&member.spec.group_ref.name)?;
-    let host = match &group.spec.key_servers_from {
-        Some(from) => named(&from.group_ref.name)?,
-        None => group,
-    };
+    let namespace = GroupKey::of(group).namespace;
     let host_name = host.name_any();
     let key_servers = stores
         .pods
@@ -191,9 +225,9 @@ fn membership<'a>(
         .unwrap_or_default();
     // Copies of multicast go to the addresses of the members.
     let copies = group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication;
-    let receivers = copies.then(|| taking_part(stores, catalog, namespace, &group.name_any()));
+    let receivers = copies.then(|| taking_part(&enrolment.context, group));
     Ok(Membership {
-        member: with_bypass_pods(enrolment, catalog, namespace, member)?,
+        member: with_bypass_pods(enrolment, member, group)?,
         group,
         host,
         key_servers,
@@ -206,9 +240,8 @@ fn membership<'a>(
 /// out: they encrypt.
 fn with_bypass_pods<'a>(
     enrolment: &Enrolment,
-    catalog: &Catalog<'_>,
-    namespace: &str,
     member: &'a GroupMember,
+    group: &GetVpnGroup,
 ) -> Result<Cow<'a, GroupMember>, Refused> {
     if member.spec.bypass_pods.is_empty() {
         return Ok(Cow::Borrowed(member));
@@ -220,8 +253,7 @@ fn with_bypass_pods<'a>(
             "the pods that `bypassPods` names are not known yet; the member tries again",
         )
     })?;
-    let group = &member.spec.group_ref.name;
-    let encrypting = taking_part(&context.stores, catalog, namespace, group);
+    let encrypting = taking_part(context, group);
     for ends in &mut ends {
         ends.retain(|address| !encrypting.contains(address));
     }
@@ -229,21 +261,20 @@ fn with_bypass_pods<'a>(
 }
 
 /// Addresses of the pods that are members of a group and have not ended.
-fn taking_part(
-    stores: &Stores,
-    catalog: &Catalog<'_>,
-    namespace: &str,
-    group: &str,
-) -> Vec<IpAddr> {
-    let of_group = |member: &&GroupMember| member.spec.group_ref.name == group;
-    stores
-        .pods
-        .within(namespace)
-        .iter()
-        .filter(|pod| concerned(pod, &catalog.members).iter().any(of_group))
-        .filter(|pod| MemberState::new(pod).is_some())
-        .flat_map(|pod| addresses(pod))
-        .collect()
+fn taking_part(context: &Context, group: &GetVpnGroup) -> Vec<IpAddr> {
+    let stores = &context.stores;
+    let of_group = |member: &&GroupMember| GroupKey::of_member(member) == GroupKey::of(group);
+    let mut found = Vec::new();
+    for namespace in sharing::namespaces(stores, group) {
+        let judged = context.judgements.within(stores, &namespace);
+        let members = &judged.borrow_dependent().catalog.members;
+        let pods = stores.pods.within(&namespace).into_iter();
+        let pods = pods
+            .filter(|pod| concerned(pod, members).iter().any(of_group))
+            .filter(|pod| MemberState::new(pod).is_some());
+        found.extend(pods.flat_map(|pod| addresses(&pod)));
+    }
+    found
 }
 
 /// What is around the pod: its node, name servers, the API server.

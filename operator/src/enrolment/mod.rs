@@ -31,6 +31,7 @@ use k8s_openapi::api::core::v1::Pod;
 use operator_core::group_member::pods::is_going;
 use operator_core::injection::OperatorIdentity;
 use operator_core::selection::is_gateway;
+use operator_core::sharing::GroupKey;
 use runtime::seldom::Seldom;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -38,7 +39,9 @@ use tokio::time::{Instant, timeout_at};
 use crate::authority::AuthorityError;
 use crate::context::Context;
 use crate::metrics::EnrolmentLabel;
+use crate::sharing;
 use caller::Caller;
+use changes::Listeners;
 
 pub use bypass_pods::BypassPods;
 pub use changes::{Changes, follow};
@@ -174,7 +177,7 @@ async fn issue(
         context.metrics.certificates.inc();
         renew_after_seconds = renew_after_seconds.min(issued.renew_after_seconds);
         certificates.push(GroupCertificate {
-            group: group.metadata.name.clone().unwrap_or_default(),
+            group: GroupKey::of(&group).directory(&caller.key.namespace),
             chain: issued.chain,
             trust: issued.trust,
         });
@@ -221,9 +224,10 @@ async fn watch(
     let held = report.group_ids();
     context.reports.put(caller.key.clone(), report);
     let deadline = Instant::now() + longest_wait(&request);
-    let mut changes = enrolment.changes.within(&caller.key.namespace);
+    let mut changes = Listeners::default();
     loop {
-        changes.seen();
+        let linked = || sharing::linked(&context.stores, &caller.key.namespace);
+        changes.follow(&enrolment.changes, linked);
         caller.refresh(context);
         match member_config::of(&enrolment, &caller, &held) {
             Ok(pod_member) if !pod_member.configured.is_of(&request.revision) => {

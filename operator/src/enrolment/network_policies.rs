@@ -1,5 +1,6 @@
 //! NetworkPolicies for members that enforce them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crds::member_config::network_policies::NetworkPolicies;
@@ -9,16 +10,17 @@ use operator_core::labels;
 use operator_core::network_policies::{PolicyPod, allowed};
 
 use super::Refused;
-use super::bypass_pods::namespaces;
 use super::caller::Caller;
-use crate::context::Context;
+use crate::sharing::namespace_labels;
+use crate::stores::Stores;
 
 /// What the policies of the caller's namespace allow its pod; none when its GroupMembers do not ask for it, or its member is of an
-/// earlier release.
+/// earlier release. `namespaces` take part in its groups, and include its own.
 pub(super) fn of(
-    context: &Context,
+    stores: &Stores,
     caller: &Caller,
     members: &[&GroupMember],
+    namespaces: &BTreeSet<String>,
 ) -> Result<Option<NetworkPolicies>, Refused> {
     let mut members = members.iter();
     let enforced = members.any(|it| it.spec.network_policies == NetworkPolicyMode::Enforce);
@@ -26,25 +28,37 @@ pub(super) fn of(
         return Ok(None);
     }
     let namespace = caller.key.namespace.as_str();
-    let known = namespaces(context);
-    let known = known.and_then(|all| all.into_iter().find(|(name, _)| name == namespace));
-    let (_, namespace_labels) = known.ok_or_else(|| {
-        Refused::not_ready("the labels of the namespace are not known yet; the member tries again")
-    })?;
-    let stores = &context.stores;
-    let mut pods = stores.pods.within(namespace);
+    let all = stores.namespaces.as_ref();
+    if all.is_some_and(|all| all.get_global(namespace).is_none()) {
+        return Err(Refused::not_ready(
+            "the labels of the namespace are not known yet; the member tries again",
+        ));
+    }
+    let namespaces: BTreeMap<&str, _> = namespaces
+        .iter()
+        .map(|name| (name.as_str(), namespace_labels(stores, name)))
+        .collect();
+    let mut pods = stores.pods.all();
     pods.retain(|pod| labels::role(&pod.metadata) == Some(labels::MEMBER) && !has_ended(pod));
     let of_pods: Vec<Vec<IpAddr>> = pods.iter().map(|pod| addresses(pod)).collect();
     let members: Vec<PolicyPod<'_>> = pods
         .iter()
         .zip(&of_pods)
-        .map(|(pod, addresses)| PolicyPod { pod, addresses })
+        .filter_map(|(pod, addresses)| {
+            let namespace = namespaces.get(pod.metadata.namespace.as_deref()?)?;
+            Some(PolicyPod {
+                pod,
+                addresses,
+                namespace,
+            })
+        })
         .collect();
     let own = PolicyPod {
         pod: &caller.pod,
         addresses: &addresses(&caller.pod),
+        namespace: &namespace_labels(stores, namespace),
     };
     let policies = stores.network_policies.within(namespace);
     let policies = policies.iter().map(AsRef::as_ref);
-    Ok(Some(allowed(own, policies, &members, &namespace_labels)))
+    Ok(Some(allowed(own, policies, &members)))
 }

@@ -64,9 +64,13 @@ impl Views {
         Ok(others.map(|others| listed.items.len() + others))
     }
 
-    /// The objects of a namespace, listed after this was called.
+    /// The objects of a namespace, listed after this was called. `complete` adds those of other namespaces.
     /// Errors: Why they could not be listed.
-    pub(super) async fn now(&self, namespace: &str) -> Result<Arc<Judged>, String> {
+    pub(super) async fn now(
+        &self,
+        namespace: &str,
+        complete: impl FnOnce(Namespace) -> Namespace,
+    ) -> Result<Arc<Judged>, String> {
         let asked = Instant::now();
         let turn = self.turn(namespace);
         let mut view = turn.lock().await;
@@ -79,7 +83,7 @@ impl Views {
         let _place = self.places.acquire().await;
         let begun = Instant::now();
         let listed = in_time(Namespace::now(&self.client, namespace)).await;
-        let all = listed.map(|all| Arc::new(Judged::of(all)));
+        let all = listed.map(|all| Arc::new(Judged::of(complete(all))));
         *view = Some(View {
             begun,
             all: all.clone(),
@@ -111,6 +115,8 @@ async fn in_time<T>(question: impl Future<Output = Result<T, impl ToString>>) ->
 
 #[cfg(test)]
 mod tests {
+    use std::convert::identity;
+
     use super::*;
     use crate::api_server::ApiServer;
 
@@ -119,10 +125,10 @@ mod tests {
      {
         let server = ApiServer::default();
         let views = Views::new(server.client());
-        views.now("shop").await.expect("listed");
+        views.now("shop", identity).await.expect("listed");
         let first = server.requests().len();
         assert_eq!(first, 3, "a list for each kind");
-        let questions = (0..50).map(|_| views.now("shop"));
+        let questions = (0..50).map(|_| views.now("shop", identity));
         for answer in futures::future::join_all(questions).await {
             answer.expect("listed");
         }
@@ -133,9 +139,9 @@ mod tests {
     #[tokio::test]
     async fn a_namespace_that_nobody_waits_for_is_forgotten() {
         let views = Views::new(ApiServer::default().client());
-        views.now("a").await.expect("listed");
+        views.now("a", identity).await.expect("listed");
         tokio::time::sleep(PAUSE).await;
-        views.now("b").await.expect("listed");
+        views.now("b", identity).await.expect("listed");
         let known = views.namespaces.lock().expect("no panic");
         assert_eq!(known.keys().collect::<Vec<_>>(), ["b"]);
     }

@@ -97,6 +97,63 @@ spec:
           spec:
             description: What you want.
             properties:
+              allowedNamespaces:
+                description: |-
+                  Other namespaces whose pods may join, through GroupMembers that set `groupRef.namespace`. Members of a namespace that
+                  is no longer allowed are evicted.
+                properties:
+                  from:
+                    default: Same
+                    description: "`Same`: no other namespace. `Selector`: those that `names` lists or `selector` matches. `All`: every namespace."
+                    enum:
+                    - Same
+                    - Selector
+                    - All
+                    type: string
+                  names:
+                    description: Names of allowed namespaces.
+                    items:
+                      maxLength: 63
+                      minLength: 1
+                      type: string
+                    maxItems: 1000
+                    type: array
+                    x-kubernetes-list-type: set
+                    x-kubernetes-validations:
+                    - message: must be names of namespaces; to allow all, set `from` to 'All'
+                      rule: self.all(name, name.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$'))
+                  placement:
+                    default: Sidecar
+                    description: |-
+                      `Node`: pods of other namespaces may join only with `placement: Node`, so they never hold a key. `Sidecar`: they may
+                      use either placement. Sidecars that already run stay members until their certificates expire.
+                    enum:
+                    - Sidecar
+                    - Node
+                    type: string
+                  selector:
+                    description: >-
+                      Selects allowed namespaces by their labels. Everyone who may label a namespace
+                      can then join the group.
+                    properties:
+                      matchLabels:
+                        additionalProperties:
+                          maxLength: 1024
+                          type: string
+                        description: Labels that a namespace must have, all of them.
+                        maxProperties: 16
+                        type: object
+                    type: object
+                type: object
+                x-kubernetes-validations:
+                - fieldPath: .selector
+                  message: "`selector` may be set only when `from` is 'Selector'"
+                  rule: self.from == 'Selector' || !has(self.selector)
+                - fieldPath: .names
+                  message: "`names` may be set only when `from` is 'Selector'"
+                  rule: self.from == 'Selector' || !has(self.names)
+                - message: "`selector` or `names` must be set when `from` is 'Selector'"
+                  rule: self.from != 'Selector' || has(self.selector) || has(self.names)
               authentication:
                 default:
                   mode: Certificate
@@ -729,16 +786,32 @@ spec:
                     description: The group that has the key servers, in the same namespace.
                     properties:
                       name:
-                        description: Name of the GetVpnGroup, in the same namespace.
+                        description: Name of the GetVpnGroup.
                         maxLength: 49
                         minLength: 1
                         type: string
+                      namespace:
+                        description: |-
+                          Namespace of the GetVpnGroup; by default that of this object. Only a GroupMember may set it, and the group must allow
+                          the GroupMember's namespace in `allowedNamespaces`.
+                        maxLength: 63
+                        minLength: 1
+                        type: string
+                        x-kubernetes-validations:
+                        - message: >-
+                            must contain only lower-case letters, digits and '-', and start and end with a
+                            letter or digit
+                          rule: self.matches('^[a-z0-9]([-a-z0-9]*[a-z0-9])?$')
                     required:
                     - name
                     type: object
                 required:
                 - groupRef
                 type: object
+                x-kubernetes-validations:
+                - fieldPath: .groupRef.namespace
+                  message: "may not be set: this object must be in the namespace of the group that it names"
+                  rule: "!has(self.groupRef.__namespace__)"
               multicastDelivery:
                 default: Multicast
                 description: |-
@@ -1229,6 +1302,11 @@ spec:
             - fieldPath: .registration.gdoi.mode
               message: "`registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey' or `authentication.certificate.issuer` is 'Secret'"
               rule: "!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled' || self.authentication.mode == 'PreSharedKey' || (has(self.authentication.certificate) && self.authentication.certificate.issuer == 'Secret')"
+            - fieldPath: .allowedNamespaces
+              message: >-
+                other namespaces can be allowed only when `authentication.mode` is
+                'Certificate' and the issuer is 'Internal'
+              rule: "!has(self.allowedNamespaces) || self.allowedNamespaces.from == 'Same' || (self.authentication.mode == 'Certificate' && (!has(self.authentication.certificate) || self.authentication.certificate.issuer == 'Internal'))"
           status:
             default:
               observedGeneration: -1
@@ -1473,6 +1551,16 @@ spec:
                     maxLength: 32
                     type: string
                 type: object
+              namespaces:
+                description: |-
+                  Namespaces that take part: the group's own, and the allowed ones that have a GroupMember for it. Absent if the group
+                  never had `allowedNamespaces`.
+                items:
+                  maxLength: 63
+                  type: string
+                maxItems: 1000
+                type: array
+                x-kubernetes-list-type: atomic
               observedGeneration:
                 description: "`metadata.generation` this status was computed for; -1 before the first time."
                 format: int64

@@ -3,6 +3,7 @@
 mod access;
 mod external;
 mod key_servers;
+mod namespaces;
 mod placement;
 mod rekey;
 mod status;
@@ -11,11 +12,12 @@ use kube::{CustomResource, KubeSchema};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::field::{GroupRef, IMMUTABLE, default_is_empty_object, int, long};
+use super::field::{GroupRef, IMMUTABLE, default_is_empty_object, int, local_group_ref, long};
 
 pub use access::*;
 pub use external::*;
 pub use key_servers::*;
+pub use namespaces::*;
 pub use placement::*;
 pub use rekey::*;
 pub use status::*;
@@ -119,6 +121,10 @@ pub use status::*;
     validation = Rule::new("!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled' || self.authentication.mode == 'PreSharedKey' || (has(self.authentication.certificate) && self.authentication.certificate.issuer == 'Secret')")
         .message("`registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey' or `authentication.certificate.issuer` is 'Secret'")
         .field_path(".registration.gdoi.mode"),
+    // C65
+    validation = Rule::new("!has(self.allowedNamespaces) || self.allowedNamespaces.from == 'Same' || (self.authentication.mode == 'Certificate' && (!has(self.authentication.certificate) || self.authentication.certificate.issuer == 'Internal'))")
+        .message("other namespaces can be allowed only when `authentication.mode` is 'Certificate' and the issuer is 'Internal'")
+        .field_path(".allowedNamespaces"),
 )]
 pub struct GetVpnGroupSpec {
     /// Number of the group, which members name when they register. It cannot be changed.
@@ -161,6 +167,10 @@ pub struct GetVpnGroupSpec {
     /// Which authenticated members may join this group.
     #[serde(default)]
     pub authorization: Authorization,
+    /// Other namespaces whose pods may join, through GroupMembers that set `groupRef.namespace`. Members of a namespace that
+    /// is no longer allowed are evicted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allowed_namespaces: Option<AllowedNamespaces>,
     /// The exchange in which a member registers.
     #[serde(default)]
     pub registration: Registration,
@@ -205,6 +215,7 @@ pub enum MulticastDelivery {
 /// Names the group whose key servers this group uses as well.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
 #[serde(rename_all = "camelCase")]
+#[x_kube(validation = local_group_ref())]
 pub struct KeyServersFrom {
     /// The group that has the key servers, in the same namespace.
     pub group_ref: GroupRef,

@@ -45,6 +45,12 @@ pub struct GetVpnGroupStatus {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schemars(schema_with = "by_label")]
     pub pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
+    /// Namespaces that take part: the group's own, and the allowed ones that have a GroupMember for it. Absent if the group
+    /// never had `allowedNamespaces`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 1000), inner(length(max = 63)))]
+    #[x_kube(merge_strategy = ListMerge::Atomic)]
+    pub namespaces: Option<Vec<String>>,
     /// Evicted members. The operator evicts them again when the key servers have lost their state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evicted: Option<EvictedStatus>,

@@ -106,6 +106,12 @@ pub fn judge<'a>(wanted: &Wanted, facts: &Facts<'a>) -> Result<&'a GetVpnGroup, 
         );
         return Err(Refusal::new("NameInUse", message));
     }
+    if crate::sharing::is_foreign(object) {
+        let message = format!(
+            "GroupMember `{member}` names a group of another namespace; create that of a gateway or VM in the group's namespace"
+        );
+        return Err(Refusal::new("OtherNamespace", message));
+    }
     let name = &object.spec.group_ref.name;
     let Some(group) = facts.group else {
         let message = format!("there is no GetVpnGroup `{name}` in namespace `{namespace}`");

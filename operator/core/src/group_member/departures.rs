@@ -20,7 +20,7 @@ pub fn without_pod<'a>(
     rows.iter()
         .filter_map(|(member, row)| Some((member.strip_suffix(behind_name.as_str())?, row)))
         .filter(|(pod, row)| row.address.port() == pod::IKE_PORT || seen(pod))
-        .filter(|(pod, _)| can_name_pod(pod) && !known(pod))
+        .filter(|(pod, _)| can_name_pod(namespace) && can_name_pod(pod) && !known(pod))
         .collect()
 }
 

@@ -19,7 +19,7 @@ use crate::conditions::{
 };
 use crate::labels;
 use crate::lists::{first_few, join};
-use crate::rejection::Rejection;
+use crate::rejection::{Reason, Rejection};
 use crate::versions::{self, Told};
 
 /// Pods may take part.
@@ -192,8 +192,13 @@ fn findings(facts: &Facts<'_>, pods: &[Judged<'_>], noticed: Vec<Finding>) -> Ve
         policy(facts, pods),
         version(pods),
     ];
-    let fault = facts.rejection.map(Rejection::fault);
-    let stalled = fault.map(|fault| Finding::new(STALLED, true, "InvalidReference", fault));
+    let stalled = facts.rejection.map(|rejection| {
+        let reason = match rejection.reason {
+            Reason::NotAllowed => rejection.reason.as_str(),
+            _ => "InvalidReference",
+        };
+        Finding::new(STALLED, true, reason, rejection.fault())
+    });
     // An older sidecar works; it is shown and waits for its pod's next start.
     let fault = stalled.iter().chain(&parts).chain(&noticed).find(|part| {
         (part.holds == Holds::False && part.kind != VERSION_CURRENT)

@@ -5,7 +5,9 @@ use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, MemberPlaceme
 
 use super::Catalog;
 use crate::expand::{both_ways, overlap};
+use crate::rejection::Rejection;
 use crate::selection::name;
+use crate::sharing::GroupKey;
 
 /// Why a set of GroupMembers cannot be in one pod. Nothing is resolved by order of names: a pod with a conflict is
 /// refused.
@@ -15,6 +17,8 @@ pub enum Conflict {
         "GroupMember `{member}` names GetVpnGroup `{group}`, which is not in this namespace; create it first"
     )]
     NoGroup { member: String, group: String },
+    #[error(transparent)]
+    NotAllowed(Rejection),
     /// An agent reads no Secrets of users.
     #[error(
         "GroupMember `{member}` has `placement: Node`, and group `{group}` authenticates by pre-shared key, which agents of nodes do not have; use certificates, or `placement: Sidecar`"
@@ -60,11 +64,9 @@ pub enum Conflict {
 pub fn conflict(members: &[&GroupMember], catalog: &Catalog<'_>) -> Option<Conflict> {
     let mut groups: Vec<(&GroupMember, &GetVpnGroup)> = Vec::new();
     for member in members {
-        let Some(group) = catalog.group_of(member) else {
-            return Some(Conflict::NoGroup {
-                member: name(member),
-                group: member.spec.group_ref.name.clone(),
-            });
+        let group = match catalog.check(member) {
+            Ok(group) => group,
+            Err(conflict) => return Some(conflict),
         };
         if member.spec.placement == MemberPlacement::Node
             && group.spec.authentication.mode == AuthenticationMode::PreSharedKey
@@ -83,7 +85,7 @@ pub fn conflict(members: &[&GroupMember], catalog: &Catalog<'_>) -> Option<Confl
         })
     };
     for ((one, one_group), (other, other_group)) in pairs() {
-        if one.spec.group_ref.name == other.spec.group_ref.name {
+        if GroupKey::of_member(one) == GroupKey::of_member(other) {
             return Some(Conflict::SameGroup {
                 one: name(one),
                 other: name(other),
@@ -161,14 +163,14 @@ fn differing(one: &GroupMember, other: &GroupMember) -> Option<&'static str> {
 /// The rules by which a group encrypts, with those for the way back. Rules that no admission let through encrypt
 /// nothing.
 fn permits(group: &GetVpnGroup, catalog: &Catalog<'_>) -> (String, Vec<Rule>) {
-    let group = group.metadata.name.clone().unwrap_or_default();
+    let group = GroupKey::of(group);
     let rules = catalog
         .associations
         .iter()
-        .filter(|association| association.spec.group_ref.name == group)
+        .filter(|association| GroupKey::of_association(association) == group)
         .flat_map(|association| &association.spec.rules)
         .flat_map(|rule| both_ways(rule).unwrap_or_default())
         .filter(|rule| rule.action == Action::Permit)
         .collect();
-    (group, rules)
+    (group.name.to_owned(), rules)
 }

@@ -19,6 +19,7 @@ use serde_json::Value;
 
 use crate::lists::join;
 use crate::selection::{self, PodLabels, Selectors, takes_part};
+use crate::sharing::{self, GroupKey};
 use crate::{fingerprint, labels};
 
 pub use allowed::{Circumstances, admits_pods, allowed};
@@ -46,7 +47,7 @@ pub const WEBHOOK_PATH: &str = "/mutate-pods";
 #[derive(Clone, Debug)]
 pub struct Catalog<'a> {
     pub members: Selectors<'a>,
-    groups: BTreeMap<&'a str, &'a GetVpnGroup>,
+    groups: BTreeMap<GroupKey<'a>, &'a GetVpnGroup>,
     associations: Vec<&'a SecurityAssociation>,
 }
 
@@ -56,22 +57,50 @@ impl<'a> Catalog<'a> {
         associations: &'a [impl Borrow<SecurityAssociation>],
         members: &'a [impl Borrow<GroupMember>],
     ) -> Self {
-        let groups = groups.iter().map(Borrow::borrow);
-        let named = |group: &'a GetVpnGroup| Some((group.metadata.name.as_deref()?, group));
-        Self {
+        let catalog = Self {
             members: Selectors::new(members.iter().map(Borrow::borrow)),
-            groups: groups.filter_map(named).collect(),
-            associations: associations.iter().map(Borrow::borrow).collect(),
-        }
+            groups: BTreeMap::new(),
+            associations: Vec::new(),
+        };
+        catalog.with_groups(groups, associations)
     }
 
-    pub fn group(&self, name: &str) -> Option<&'a GetVpnGroup> {
-        self.groups.get(name).copied()
+    /// Adds groups and their SecurityAssociations. The caller has checked that the groups allow this namespace.
+    pub fn with_groups(
+        mut self,
+        groups: &'a [impl Borrow<GetVpnGroup>],
+        associations: &'a [impl Borrow<SecurityAssociation>],
+    ) -> Self {
+        let groups = groups.iter().map(Borrow::borrow);
+        self.groups
+            .extend(groups.map(|group| (GroupKey::of(group), group)));
+        self.associations
+            .extend(associations.iter().map(Borrow::borrow));
+        self
     }
 
-    /// The group a GroupMember names.
+    /// Returns the group that a GroupMember names, if it exists and allows the GroupMember.
     pub fn group_of(&self, member: &GroupMember) -> Option<&'a GetVpnGroup> {
-        self.group(&member.spec.group_ref.name)
+        self.check(member).ok()
+    }
+
+    /// Like [`Self::group_of`], with the reason.
+    pub fn check(&self, member: &GroupMember) -> Result<&'a GetVpnGroup, Conflict> {
+        let wanted = GroupKey::of_member(member);
+        let groups: &BTreeMap<GroupKey<'_>, &'a GetVpnGroup> = &self.groups;
+        let group = groups.get(&wanted).copied();
+        if sharing::is_foreign(member) {
+            return sharing::check(member, group).map_err(Conflict::NotAllowed);
+        }
+        group.ok_or_else(|| Conflict::NoGroup {
+            member: selection::name(member),
+            group: wanted.name.to_owned(),
+        })
+    }
+
+    /// Returns the SecurityAssociations of all groups.
+    pub fn associations(&self) -> &[&'a SecurityAssociation] {
+        &self.associations
     }
 }
 
@@ -130,6 +159,8 @@ pub enum Reason {
     UnknownGroupMember,
     /// A GroupMember names a group that there is not.
     GroupNotFound,
+    /// A GroupMember names a group of another namespace, which does not allow it.
+    NotAllowed,
     /// The pod's GroupMembers contradict each other.
     ConflictingMembers,
     /// A container, volume or token audience of the pod has a name that is the sidecar's.
@@ -151,6 +182,7 @@ impl Reason {
             Self::UserNamespace => "UserNamespace",
             Self::UnknownGroupMember => "UnknownGroupMember",
             Self::GroupNotFound => "GroupNotFound",
+            Self::NotAllowed => "NotAllowed",
             Self::ConflictingMembers => "ConflictingMembers",
             Self::NameTaken => "NameTaken",
             Self::NoNodeAgent => "NoNodeAgent",
@@ -204,6 +236,7 @@ pub fn decide(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decisi
     if let Some(conflict) = conflict(&members, catalog) {
         let reason = match conflict {
             Conflict::NoGroup { .. } => Reason::GroupNotFound,
+            Conflict::NotAllowed(_) => Reason::NotAllowed,
             _ => Reason::ConflictingMembers,
         };
         return refuse(reason, conflict, &members);

@@ -3,13 +3,14 @@
 use crds::node_member::NodeMember;
 use crds::pod;
 use crds::v1alpha1::{
-    AuthenticationMode, Encapsulation, FailureMode, GroupMember, GroupRef, LogLevel, Resources,
+    AuthenticationMode, Encapsulation, FailureMode, GroupMember, LogLevel, Resources,
 };
 use serde_json::{Map, Value, json};
 
 use super::Catalog;
 use crate::lists::distinct;
 use crate::member::admits_probes;
+use crate::sharing::GroupKey;
 use crate::traces::Collector;
 
 /// Volume with what enrolment needs.
@@ -264,13 +265,14 @@ pub(super) fn container(
 /// ESP without UDP takes a raw socket. Nobody here knows whether external key servers ask for that, and their port is below 1024.
 fn capabilities(members: &[&GroupMember], catalog: &Catalog<'_>) -> &'static [&'static str] {
     let mut groups = members.iter().filter_map(|member| catalog.group_of(member));
-    let mut associations = catalog.associations.iter().map(|it| &it.spec);
-    let is_joined = |group: &GroupRef| members.iter().any(|it| it.spec.group_ref == *group);
+    let mut associations = catalog.associations.iter();
+    let is_joined = |group| members.iter().any(|it| GroupKey::of_member(it) == group);
     if groups.any(|group| group.spec.external_key_servers.is_some()) {
         &["NET_ADMIN", "NET_BIND_SERVICE", "NET_RAW"]
-    } else if associations
-        .any(|it| it.transform.encapsulation == Encapsulation::Esp && is_joined(&it.group_ref))
-    {
+    } else if associations.any(|it| {
+        it.spec.transform.encapsulation == Encapsulation::Esp
+            && is_joined(GroupKey::of_association(it))
+    }) {
         &["NET_ADMIN", "NET_RAW"]
     } else {
         &["NET_ADMIN"]

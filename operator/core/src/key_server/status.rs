@@ -16,7 +16,7 @@ use super::inputs::MOST_REPLICAS;
 use super::observed::{Observed, PodState};
 use crate::conditions::{conditions, time_from_millis, whole_seconds};
 use crate::policy::Summary;
-use crate::{fingerprint, labels};
+use crate::{fingerprint, labels, sharing};
 
 pub use availability::KEY_SERVERS_AVAILABLE;
 pub use facts::{Facts, Failure, Host, Members};
@@ -31,6 +31,9 @@ const NEXT_REKEY_TOLERANCE_SECONDS: i64 = 15;
 
 /// Characters that `status.lastHandledRekeyRequest` takes.
 const LONGEST_REQUEST: usize = 256;
+
+/// Namespaces that `status.namespaces` takes.
+const MOST_NAMESPACES: usize = 1000;
 
 pub fn status(facts: &Facts<'_>) -> GetVpnGroupStatus {
     let previous = facts.previous.cloned().unwrap_or_default();
@@ -60,6 +63,10 @@ pub fn status(facts: &Facts<'_>) -> GetVpnGroupStatus {
             None => previous.signing_key,
         },
         pod_selectors: facts.pod_selectors.clone(),
+        namespaces: sharing::was_shared(facts.group).then(|| {
+            let namespaces = facts.members.namespaces.iter();
+            namespaces.take(MOST_NAMESPACES).cloned().collect()
+        }),
         evicted: facts.evicted.clone().or(previous.evicted),
         last_handled_rekey_request: facts
             .handled_rekey_request

@@ -194,6 +194,7 @@ pub fn identity(group: &GetVpnGroup, name: &str, namespace: &str) -> IdentityCon
         return host_name(name, namespace);
     }
     let own_name = place::identity(name, namespace);
+    let namespace = group.metadata.namespace.as_deref().unwrap_or(namespace);
     IdentityConfig {
         kind: IdentityKind::DistinguishedName,
         value: names::member_subject(&own_name, namespace, group_name(group)),

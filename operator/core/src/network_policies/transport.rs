@@ -59,13 +59,12 @@ fn egress_rules() -> Vec<NetworkPolicyEgressRule> {
         to: peer.map(|peer| vec![peer]),
         ports: Some(vec![port]),
     };
-    let key_servers = peer(&[(labels::ROLE, labels::KEY_SERVER)], None);
+    let key_servers = [(labels::ROLE, labels::KEY_SERVER)];
     let operator = [PRODUCT, ("app.kubernetes.io/component", "operator")];
-    let anywhere = Some(LabelSelector::default());
     vec![
         to(None, port("UDP", ESP_PORT)),
-        to(Some(key_servers), port("UDP", None)),
-        to(Some(peer(&operator, anywhere)), port("TCP", None)),
+        to(Some(peer(&key_servers)), port("UDP", None)),
+        to(Some(peer(&operator)), port("TCP", None)),
     ]
 }
 
@@ -78,9 +77,10 @@ pub(crate) fn port(protocol: &str, number: impl Into<Option<u16>>) -> NetworkPol
     }
 }
 
-fn peer(pods: &[(&str, &str)], namespaces: Option<LabelSelector>) -> NetworkPolicyPeer {
+/// Selects the pods with these labels in all namespaces.
+fn peer(pods: &[(&str, &str)]) -> NetworkPolicyPeer {
     NetworkPolicyPeer {
-        namespace_selector: namespaces,
+        namespace_selector: Some(LabelSelector::default()),
         pod_selector: Some(matching(labels::from_pairs(pods))),
         ip_block: None,
     }

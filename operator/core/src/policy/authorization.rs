@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 
 use crds::identity::{IdentityKind, IdentityPattern};
 use crds::policy::Authorization;
-use crds::v1alpha1::{AuthorizationMode, CertificateIssuer, GdoiMode, GetVpnGroup};
+use crds::v1alpha1::{AuthorizationMode, GdoiMode, GetVpnGroup};
 
 use super::BuildError;
 use crate::group::name;
-use crate::{flow, names};
+use crate::{flow, names, sharing};
 
 /// What the resource says. With pre-shared keys a certificate for the same name is not enough.
 pub(super) fn authorization(group: &GetVpnGroup) -> Result<Authorization, BuildError> {
@@ -46,20 +46,43 @@ pub(super) fn authorization(group: &GetVpnGroup) -> Result<Authorization, BuildE
 /// Keeps out the members of other groups whose certificates are from the operator: their subjects name those groups. Where
 /// the user certifies members, only the user knows how subjects tell them apart.
 pub(super) fn keep_to_own_certificates(group: &GetVpnGroup, authorization: &mut Authorization) {
-    let spec = &group.spec;
-    let source = spec.authentication.certificate.as_ref();
-    let internal = source.is_none_or(|source| source.issuer == CertificateIssuer::Internal);
-    if spec.authorization.mode != AuthorizationMode::Certificate || !internal {
-        return;
+    let by_subject = group.spec.authorization.mode == AuthorizationMode::Certificate;
+    if by_subject && sharing::has_internal_certificates(group) {
+        authorization.identities = subjects_of(group, &authorization.identities, &[String::new()]);
     }
+}
+
+/// Admits only members of these namespaces. The certificates of another namespace stay valid after the group stops allowing it.
+pub fn keep_to_namespaces(
+    group: &GetVpnGroup,
+    authorization: &mut Authorization,
+    namespaces: &BTreeSet<String>,
+) {
+    let endings = namespaces.iter().map(|it| crds::pod::identity("", it));
+    let endings: Vec<String> = endings.collect();
+    authorization.identities = if authorization.identities.is_empty() {
+        let names: Vec<String> = endings.iter().map(|it| format!("*{it}")).collect();
+        let subjects = subjects_of(group, &[subject("*")], &endings);
+        [patterns(IdentityKind::Fqdn, &names), subjects].concat()
+    } else {
+        subjects_of(group, &authorization.identities, &endings)
+    };
+}
+
+/// Narrows `admitted` to the subjects that the operator issues for `group` and whose common name has one of `endings`.
+fn subjects_of(
+    group: &GetVpnGroup,
+    admitted: &[IdentityPattern],
+    endings: &[String],
+) -> Vec<IdentityPattern> {
     let namespace = group.metadata.namespace.as_deref().unwrap_or_default();
-    let nobody = names::member_subject("", namespace, &name(&group.metadata));
-    let ending = nobody.trim_start_matches("CN=");
-    let admitted = authorization.identities.iter();
-    let own: BTreeSet<String> = admitted
-        .flat_map(|pattern| ending_in(&pattern.value, ending))
-        .collect();
-    authorization.identities = patterns(IdentityKind::DistinguishedName, &own);
+    let mut subjects = BTreeSet::new();
+    for ending in endings {
+        let subject = names::member_subject(ending, namespace, &name(&group.metadata));
+        let ending = subject.trim_start_matches("CN=");
+        subjects.extend(admitted.iter().flat_map(|it| ending_in(&it.value, ending)));
+    }
+    patterns(IdentityKind::DistinguishedName, &subjects)
 }
 
 /// Patterns for just those subjects that `pattern` means and that end in `ending`.

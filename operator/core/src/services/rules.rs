@@ -9,6 +9,7 @@ use ipnet::IpNet;
 use crate::flow::prefix;
 use crate::lists::distinct;
 use crate::member::Surroundings;
+use crate::sharing::GroupKey;
 
 /// Every address of both IP versions.
 pub const ALL_NETWORKS: [IpNet; 2] = [
@@ -44,9 +45,8 @@ pub fn left_to_node(
         .iter()
         .map(Borrow::borrow)
         .filter(|association| {
-            let group = &association.spec.group_ref.name;
-            let mut groups = members.iter().map(|member| &member.spec.group_ref.name);
-            groups.any(|own| own == group)
+            let group = GroupKey::of_association(association);
+            members.iter().any(|it| GroupKey::of_member(it) == group)
         })
         .flat_map(|association| &association.spec.rules)
         .filter(|rule| rule.action == Action::Deny)

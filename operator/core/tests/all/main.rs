@@ -18,6 +18,7 @@ mod network_policies;
 mod policy;
 mod rollout;
 mod services;
+mod sharing;
 mod versions;
 mod warnings;
 

@@ -146,3 +146,19 @@ fn a_group_member_is_that_of_a_gateway_once_it_was_certified_while_no_pod_took_p
     assert!(is_gateway(&gateway));
     assert!(is_gateway(&with(&gateway, false, false)), "it stays one");
 }
+
+#[test]
+fn a_gateway_gets_no_certificate_through_a_reference_to_another_namespace() {
+    let member = member("edge", "voice, namespace: platform", "");
+    let objects = load(&(group("voice", 7, "") + &member));
+    let facts = Facts {
+        user: "jane",
+        allowed: true,
+        usages: &[],
+        member: Some(&objects.members[0]),
+        group: Some(&objects.groups[0]),
+        pod_has_name: false,
+    };
+    let refusal = judge(&edge(), &facts).expect_err("refused");
+    assert_eq!(refusal.reason, "OtherNamespace");
+}

@@ -85,11 +85,15 @@ fn members_decide_as_the_policies_say() {
             )
         })
         .collect();
+    let namespace = &Labels::from([("team".to_owned(), "a".to_owned())]);
     let members: Vec<PolicyPod<'_>> = pods
         .iter()
-        .map(|(_, pod, addresses)| PolicyPod { pod, addresses })
+        .map(|(_, pod, addresses)| PolicyPod {
+            pod,
+            addresses,
+            namespace,
+        })
         .collect();
-    let namespace = Labels::from([("team".to_owned(), "a".to_owned())]);
     for case in &matrix.cases {
         let policies: Vec<NetworkPolicy> =
             case.specs.iter().map(|spec| policy("p", spec)).collect();
@@ -99,7 +103,7 @@ fn members_decide_as_the_policies_say() {
             .map(|((name, _, [address]), member)| {
                 (
                     name.as_str(),
-                    (*address, allowed(*member, &policies, &members, &namespace)),
+                    (*address, allowed(*member, &policies, &members)),
                 )
             })
             .collect();
@@ -144,4 +148,38 @@ fn the_network_gets_a_policy_that_closes_nothing_and_lets_encrypted_packets_thro
     assert_eq!(spec["egress"][0], json!({ "ports": esp }));
     let beside = serde_json::from_value(beside).expect("a policy");
     assert_eq!(for_the_network(&beside), None, "once is enough");
+}
+
+#[test]
+fn a_peer_without_a_namespace_selector_is_in_the_policys_namespace() {
+    let pods = ["shop", "data"].map(|namespace| {
+        let metadata = json!({ "namespace": namespace, "labels": { "app": "web" } });
+        let pod: Pod = serde_json::from_value(json!({ "metadata": metadata })).expect("a pod");
+        (
+            pod,
+            Labels::from([("name".to_owned(), namespace.to_owned())]),
+        )
+    });
+    let addresses = [1, 2].map(|last| [IpAddr::from([10, 0, 0, last])]);
+    let members = [0, 1].map(|index| PolicyPod {
+        pod: &pods[index].0,
+        addresses: &addresses[index],
+        namespace: &pods[index].1,
+    });
+    let admitted = |peer| {
+        let spec = json!({ "podSelector": {}, "ingress": [{ "from": [peer] }] });
+        let ingress = allowed(members[0], [&policy("p", &spec)], &members).ingress;
+        addresses.map(|[from]| passes(ingress.as_ref(), from, ServiceProtocol::Tcp, 80))
+    };
+    let web = json!({ "matchLabels": { "app": "web" } });
+    assert_eq!(admitted(json!({ "podSelector": web })), [true, false]);
+    let data = json!({ "matchLabels": { "name": "data" } });
+    assert_eq!(
+        admitted(json!({ "namespaceSelector": data })),
+        [false, true]
+    );
+    assert_eq!(
+        admitted(json!({ "namespaceSelector": {}, "podSelector": web })),
+        [true, true]
+    );
 }

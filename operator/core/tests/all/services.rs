@@ -365,3 +365,23 @@ fn hints_hold_when_every_ready_endpoint_has_them_and_one_fits() {
         |name: &str| json!({ "forZones": [{ "name": "a" }], "forNodes": [{ "name": name }] });
     assert_eq!(zones(node("node-2"), node("node-1")), ["10.244.1.3"]);
 }
+
+#[test]
+fn external_addresses_are_translated_only_in_their_own_namespace() {
+    let mut service = without_selector("theirs", "10.96.0.8");
+    service.spec.as_mut().expect("a spec").external_ips = Some(vec!["10.96.0.9".to_owned()]);
+    let networks = ["10.0.0.0/8".parse().expect("a network")];
+    let own = candidates(&[&service], &[], &[], &[], &networks);
+    let addresses = |service| {
+        for_place(&[service], &place(), &[])
+            .services
+            .remove(0)
+            .addresses
+    };
+    let cluster_ip = address("10.96.0.8");
+    assert_eq!(addresses(own[0].for_other_namespaces()), [cluster_ip]);
+    assert_eq!(
+        addresses(own[0].clone()),
+        [cluster_ip, address("10.96.0.9")]
+    );
+}

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::Api;
 use operator_core::group_member::departures::without_pod;
 use operator_core::group_member::pods::{has_departed, has_ended};
+use operator_core::sharing::{namespace_of_member, was_shared};
 
 use super::program::Primary;
 use crate::controllers::worker::Worker;
@@ -23,7 +24,16 @@ impl Primary<'_> {
     /// group.
     pub(super) async fn report_departures(&mut self, rows: Arc<Rows>) -> Arc<Rows> {
         let (namespace, group) = (self.namespace, self.name);
-        let registration_ids = departed(self.worker, namespace, &rows, &self.memory.pods).await;
+        let mut namespaces = BTreeSet::from([namespace]);
+        if was_shared(self.group) {
+            let of_members = rows.keys().filter_map(|name| namespace_of_member(name));
+            namespaces.extend(of_members.filter(|it| self.worker.context.stores.knows(it)));
+        }
+        let mut registration_ids = Vec::new();
+        for namespace in namespaces {
+            registration_ids
+                .extend(departed(self.worker, namespace, &rows, &self.memory.pods).await);
+        }
         if registration_ids.is_empty() {
             return rows;
         }
@@ -60,7 +70,7 @@ async fn departed(
     seen: &BTreeSet<String>,
 ) -> Vec<String> {
     let stores = &worker.context.stores;
-    let seen = |name: &str| seen.contains(name);
+    let seen = |name: &str| seen.contains(&crds::pod::identity(name, namespace));
     let missed = without_pod(rows, namespace, seen, |name| {
         let pod = stores.pods.get(namespace, name);
         let member = stores.members.get(namespace, name);

@@ -1,5 +1,6 @@
 //! Gives key servers the policy of a group, hands rekey requests and signing keys on, and asks for members.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +29,15 @@ const LISTING: Duration = Duration::from_secs(60);
 const SIGNING_KEY: &str = "key.pem";
 const PASSPHRASE: &str = "passphrase";
 
+/// What the key servers should hold.
+#[derive(Clone, Copy)]
+pub(super) struct Wanted<'a> {
+    /// `None` while the group's resources are refused.
+    pub(super) policy: Option<&'a GroupPolicy>,
+    /// The namespaces that may have members; `None` if all may.
+    pub(super) namespaces: Option<&'a BTreeSet<String>>,
+}
+
 /// What became of it.
 #[derive(Default)]
 pub(super) struct Programmed {
@@ -50,7 +60,7 @@ pub(super) struct Programmed {
 pub(super) async fn program(
     worker: &Worker,
     group: &GetVpnGroup,
-    wanted: Option<&GroupPolicy>,
+    wanted: Wanted<'_>,
     dialled: &Dialled,
     observed: &mut Observed,
     memory: &mut Memory,
@@ -70,7 +80,7 @@ pub(super) async fn program(
         client,
         memory,
     };
-    if let Some(wanted) = wanted {
+    if let Some(wanted) = wanted.policy {
         let pushed = primary
             .push_policy(wanted, view(observed, ordinal, &name))
             .await?;
@@ -95,7 +105,12 @@ pub(super) async fn program(
     done.handled_rekey_request = primary.rekey().await?;
     let listed = primary.rows(&view).await?;
     done.evicted = primary.evicted(formation, &view).await?;
-    done.rows = Some(primary.report_departures(listed).await);
+    let mut rows = primary.report_departures(listed).await;
+    if let Some(admitted) = wanted.namespaces {
+        let in_force = done.in_force == Some(true);
+        rows = primary.evict_withdrawn(rows, admitted, in_force).await?;
+    }
+    done.rows = Some(rows);
     Ok(())
 }
 

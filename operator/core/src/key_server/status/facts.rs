@@ -1,6 +1,6 @@
 //! What a status is made from.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crds::admin::status::GroupStatus;
 use crds::enrolment::MemberReport;
@@ -85,6 +85,8 @@ pub struct Members {
     pub left_behind: Vec<String>,
     /// Versions that members in pods told, by pod.
     pub versions: BTreeMap<String, String>,
+    /// Namespaces that take part.
+    pub namespaces: BTreeSet<String>,
 }
 
 impl Members {

@@ -271,3 +271,20 @@ fn equal_configurations_have_equal_revisions_and_a_service_makes_another() {
         "wan/web"
     );
 }
+
+#[test]
+fn a_group_of_another_namespace_has_that_namespace_in_its_names() {
+    let mut world = World::new(&[
+        group("voice", 7, "  identity: DistinguishedName\n"),
+        member("phones", "voice, namespace: platform", ""),
+    ]);
+    world.objects.groups[0].metadata.namespace = Some("platform".to_owned());
+    let document = world.document();
+    let subject = "CN=web-0.wan.member.getvpn,OU=platform.voice,O=getvpn";
+    assert_eq!(document["identity"]["value"], subject);
+    let group = &document["groups"][0];
+    let key_servers = &group["keyServerIdentities"][0]["value"];
+    assert_eq!(key_servers, "voice-ks.platform.keyserver.getvpn");
+    let files = &group["authentication"]["certificate"];
+    assert_eq!(files["chainFile"], "platform.voice/chain.pem");
+}

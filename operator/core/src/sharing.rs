@@ -1,0 +1,168 @@
+//! Groups that pods of other namespaces may join.
+//!
+//! Both sides consent: the group allows the namespace, and a GroupMember of that namespace names the group.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use crds::v1alpha1::{
+    AllowedNamespaces, AuthenticationMode, CertificateIssuer, GetVpnGroup, GroupMember,
+    MemberPlacement, NamespacesFrom, SecurityAssociation,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use crate::labels::{self, Labels};
+use crate::rejection::{Reason, Refuse as _, Rejection};
+
+/// The namespace and name of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GroupKey<'a> {
+    pub namespace: &'a str,
+    pub name: &'a str,
+}
+
+impl<'a> GroupKey<'a> {
+    pub fn of(group: &'a GetVpnGroup) -> Self {
+        Self {
+            namespace: namespace(&group.metadata),
+            name: group.metadata.name.as_deref().unwrap_or_default(),
+        }
+    }
+
+    /// Returns the key of the group that `member` names.
+    pub fn of_member(member: &'a GroupMember) -> Self {
+        let reference = &member.spec.group_ref;
+        let named = reference.namespace.as_deref();
+        Self {
+            namespace: named.unwrap_or(namespace(&member.metadata)),
+            name: &reference.name,
+        }
+    }
+
+    /// Returns the key of the group that `association` names.
+    pub fn of_association(association: &'a SecurityAssociation) -> Self {
+        Self {
+            namespace: namespace(&association.metadata),
+            name: &association.spec.group_ref.name,
+        }
+    }
+
+    /// Returns the directory for the group's certificates in a pod of `namespace`. Names of groups have no dot.
+    pub fn directory(self, namespace: &str) -> String {
+        if self.namespace == namespace {
+            self.name.to_owned()
+        } else {
+            format!("{}.{}", self.namespace, self.name)
+        }
+    }
+}
+
+impl fmt::Display for GroupKey<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// Returns the namespace of an object. Files may leave it out.
+pub(crate) fn namespace(metadata: &ObjectMeta) -> &str {
+    metadata.namespace.as_deref().unwrap_or("default")
+}
+
+/// Returns whether `member` names a group in another namespace.
+pub fn is_foreign(member: &GroupMember) -> bool {
+    GroupKey::of_member(member).namespace != namespace(&member.metadata)
+}
+
+/// Returns whether other namespaces may have certificates of the group. These stay valid after `allowedNamespaces` is removed.
+pub fn was_shared(group: &GetVpnGroup) -> bool {
+    let status = group.status.as_ref();
+    group.spec.allowed_namespaces.is_some() || status.is_some_and(|it| it.namespaces.is_some())
+}
+
+/// Returns whether the operator issues all certificates of the group, so that each names its member's namespace.
+pub(crate) fn has_internal_certificates(group: &GetVpnGroup) -> bool {
+    let authentication = &group.spec.authentication;
+    let source = authentication.certificate.as_ref();
+    authentication.mode == AuthenticationMode::Certificate
+        && source.is_none_or(|source| source.issuer == CertificateIssuer::Internal)
+}
+
+fn allowed(group: &GetVpnGroup) -> Option<&AllowedNamespaces> {
+    let allowed = group.spec.allowed_namespaces.as_ref();
+    allowed.filter(|it| it.from != NamespacesFrom::Same && has_internal_certificates(group))
+}
+
+/// Returns whether pods of `namespace`, which has these labels, may join the group.
+pub fn allows(group: &GetVpnGroup, namespace: &str, labels: &Labels) -> bool {
+    allows_if(group, namespace, |wanted| labels::fit(labels, wanted))
+}
+
+/// Like [`allows`], for files, which do not have the labels of namespaces: every selector matches.
+pub(crate) fn may_allow(group: &GetVpnGroup, namespace: &str) -> bool {
+    allows_if(group, namespace, |_| true)
+}
+
+fn allows_if(group: &GetVpnGroup, namespace: &str, has: impl Fn(&Labels) -> bool) -> bool {
+    GroupKey::of(group).namespace == namespace
+        || allowed(group).is_some_and(|allowed| {
+            allowed.from == NamespacesFrom::All
+                || allowed.names.iter().flatten().any(|it| it == namespace)
+                || allowed.selector.iter().any(|it| has(&it.match_labels))
+        })
+}
+
+/// Returns the namespaces whose members the key servers admit, given all `known` ones. `None` means that they admit all.
+pub fn admitted_namespaces<'a>(
+    group: &GetVpnGroup,
+    known: impl IntoIterator<Item = (&'a str, &'a Labels)>,
+) -> Option<BTreeSet<String>> {
+    let allowed = allowed(group);
+    let allows_all = allowed.is_some_and(|allowed| {
+        let mut selector = allowed.selector.iter();
+        allowed.from == NamespacesFrom::All || selector.any(|it| it.match_labels.is_empty())
+    });
+    if allows_all || !was_shared(group) || !has_internal_certificates(group) {
+        return None;
+    }
+    let named = allowed.into_iter().flat_map(|it| it.names.iter().flatten());
+    let selected = known
+        .into_iter()
+        .filter(|(name, labels)| allows(group, name, labels))
+        .map(|(name, _)| name.to_owned());
+    let own = GroupKey::of(group).namespace.to_owned();
+    Some(named.cloned().chain(selected).chain([own]).collect())
+}
+
+/// Returns whether pods of `namespace` may join only through node agents.
+pub fn requires_node(group: &GetVpnGroup, namespace: &str) -> bool {
+    GroupKey::of(group).namespace != namespace
+        && allowed(group).is_some_and(|allowed| allowed.placement == MemberPlacement::Node)
+}
+
+/// Checks a GroupMember that names a group in another namespace. `group` is that group if it exists and allows the namespace.
+/// The error does not tell these two cases apart, so a namespace cannot find out which groups exist.
+pub(crate) fn check<'a>(
+    member: &GroupMember,
+    group: Option<&'a GetVpnGroup>,
+) -> Result<&'a GetVpnGroup, Rejection> {
+    let (key, own) = (GroupKey::of_member(member), namespace(&member.metadata));
+    let Some(group) = group else {
+        let message = format!(
+            "GetVpnGroup `{key}` does not exist or does not allow namespace `{own}`; ask its owner to add the namespace to `spec.allowedNamespaces`"
+        );
+        return Err(member.refuse("spec.groupRef.namespace", Reason::NotAllowed, message));
+    };
+    if requires_node(group, own) && member.spec.placement != MemberPlacement::Node {
+        let message = format!(
+            "GetVpnGroup `{key}` allows other namespaces only through node agents; set 'Node'"
+        );
+        return Err(member.refuse("spec.placement", Reason::NotAllowed, message));
+    }
+    Ok(group)
+}
+
+/// Returns the namespace in a member's name, which has the form of [`crds::pod::identity`].
+pub fn namespace_of_member(name: &str) -> Option<&str> {
+    let (_, namespace) = name.strip_suffix(".member.getvpn")?.rsplit_once('.')?;
+    Some(namespace)
+}

@@ -1,0 +1,158 @@
+//! Groups that pods of other namespaces may join.
+
+use std::collections::BTreeSet;
+
+use crds::Manifests;
+use crds::identity::IdentityKind;
+use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus};
+use operator_core::group::Reason;
+use operator_core::injection::{Catalog, Conflict};
+use operator_core::labels::Labels;
+use operator_core::namespace::{validate, validate_with_shared};
+use operator_core::policy;
+use operator_core::sharing::{admitted_namespaces, allows};
+
+use crate::support::{association, group, load, member, permit};
+
+const SHOP: &str = "  allowedNamespaces: { from: Selector, names: [shop], selector: { matchLabels: { team: a } } }\n";
+
+/// The group `platform/wan` with its rules.
+fn platform(spec: &str) -> Manifests {
+    let rules = association("all", "wan", 1, &[&permit("a", "10.0.0.0/8")], "");
+    let text = group("wan", 1, spec) + &rules;
+    load(&text.replace("metadata: { ", "metadata: { namespace: platform, "))
+}
+
+/// A group `shop/wan`, and a GroupMember in `shop` that names `platform/wan`.
+fn shop(spec: &str) -> Manifests {
+    let member = member("all", "wan, namespace: platform", spec);
+    let text = group("wan", 2, "") + &member;
+    load(&text.replace("metadata: { ", "metadata: { namespace: shop, "))
+}
+
+fn team(name: &str) -> Labels {
+    Labels::from([("team".to_owned(), name.to_owned())])
+}
+
+#[test]
+fn a_group_allows_its_own_namespace_and_those_that_it_names_or_selects() {
+    let allowed = |spec: &str| {
+        let group = &platform(spec).groups[0];
+        [
+            ("platform", "b"),
+            ("shop", "b"),
+            ("data", "a"),
+            ("other", "b"),
+        ]
+        .map(|(namespace, label)| allows(group, namespace, &team(label)))
+    };
+    assert_eq!(allowed(""), [true, false, false, false]);
+    assert_eq!(
+        allowed("  allowedNamespaces: {}\n"),
+        [true, false, false, false]
+    );
+    assert_eq!(allowed(SHOP), [true, true, true, false]);
+    assert_eq!(allowed("  allowedNamespaces: { from: All }\n"), [true; 4]);
+}
+
+#[test]
+fn a_reference_to_another_namespace_never_finds_a_local_group_of_that_name() {
+    let own = shop("");
+    let catalog = Catalog::new(&own.groups, &own.security_associations, &own.members);
+    let refused = catalog.check(&own.members[0]);
+    assert!(
+        matches!(refused, Err(Conflict::NotAllowed(_))),
+        "{refused:?}"
+    );
+
+    let shared = platform(SHOP);
+    let catalog = catalog.with_groups(&shared.groups, &shared.security_associations);
+    assert_eq!(catalog.group_of(&own.members[0]), Some(&shared.groups[0]));
+}
+
+#[test]
+fn the_refusal_is_the_same_whether_or_not_the_group_exists() {
+    let refusal = |others: &[GetVpnGroup]| {
+        let own = shop("");
+        let groups = [&own.groups[..], others].concat();
+        let judgement = validate(&groups, &own.security_associations, &own.members);
+        judgement.rejection("GroupMember", "all").cloned()
+    };
+    let missing = refusal(&[]).expect("refused");
+    assert_eq!(missing.reason, Reason::NotAllowed);
+    assert_eq!(refusal(&platform("").groups), Some(missing));
+    assert_eq!(refusal(&platform(SHOP).groups), None);
+}
+
+#[test]
+fn a_group_can_require_node_agents_of_other_namespaces() {
+    let shared = platform("  allowedNamespaces: { from: All, placement: Node }\n");
+    let refused_field = |spec: &str| {
+        let own = shop(spec);
+        let (groups, rules) = (&own.groups, &own.security_associations);
+        let judgement = validate_with_shared(groups, rules, &own.members, &shared.groups);
+        let rejection = judgement.rejection("GroupMember", "all");
+        rejection.map(|rejection| rejection.field.clone())
+    };
+    assert_eq!(refused_field("").as_deref(), Some("spec.placement"));
+    assert_eq!(refused_field("  placement: Node\n"), None);
+}
+
+#[test]
+fn key_servers_admit_only_allowed_namespaces_even_after_the_field_is_removed() {
+    let (a, b) = (team("a"), team("b"));
+    let admitted = |group: &GetVpnGroup| {
+        let admitted = admitted_namespaces(group, [("data", &a), ("other", &b)]);
+        admitted.map(|names| Vec::from_iter(names).join(" "))
+    };
+    let shared = admitted(&platform(SHOP).groups[0]);
+    assert_eq!(shared.as_deref(), Some("data platform shop"));
+    let all = platform("  allowedNamespaces: { from: All }\n");
+    assert_eq!(admitted(&all.groups[0]), None);
+
+    let mut group = platform("").groups.remove(0);
+    assert_eq!(admitted(&group), None);
+    group.status = Some(GetVpnGroupStatus {
+        namespaces: Some(vec!["shop".to_owned()]),
+        ..GetVpnGroupStatus::default()
+    });
+    assert_eq!(admitted(&group).as_deref(), Some("platform"));
+}
+
+#[test]
+fn the_policy_refuses_certificates_of_other_namespaces_by_name_and_by_subject() {
+    let admits = |spec: &str, kind, pod: &str| {
+        let objects = platform(spec);
+        let judgement = validate(
+            &objects.groups,
+            &objects.security_associations,
+            &objects.members,
+        );
+        let mut policy =
+            policy::in_cluster(judgement.group("wan").expect("valid")).expect("a policy");
+        let namespaces = BTreeSet::from(["platform", "shop"].map(String::from));
+        policy::keep_to_namespaces(&objects.groups[0], &mut policy.authorization, &namespaces);
+        let identity = match kind {
+            IdentityKind::Fqdn => format!("{pod}.member.getvpn"),
+            _ => format!("CN={pod}.member.getvpn,OU=platform.wan,O=getvpn"),
+        };
+        let mut patterns = policy.authorization.identities.iter();
+        patterns.any(|pattern| pattern.matches(kind, &identity))
+    };
+    let by_subject = "  identity: DistinguishedName\n  authorization: { mode: Certificate, subjects: ['CN=web-*'] }\n";
+    for (spec, kind) in [
+        ("", IdentityKind::Fqdn),
+        ("", IdentityKind::DistinguishedName),
+        (by_subject, IdentityKind::DistinguishedName),
+    ] {
+        assert!(admits(spec, kind, "web-0.shop"), "{spec} {kind}");
+        for pod in ["web-0.other", "web-0.shop.other", "web-0.workshop"] {
+            assert!(!admits(spec, kind, pod), "{spec} {kind} {pod}");
+        }
+    }
+    assert!(!admits(
+        by_subject,
+        IdentityKind::DistinguishedName,
+        "db-0.shop"
+    ));
+}

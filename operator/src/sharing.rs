@@ -1,0 +1,100 @@
+//! Finds in the watches which namespaces take part in which groups.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crds::v1alpha1::{GetVpnGroup, GroupMember};
+use kube::ResourceExt;
+use operator_core::labels::Labels;
+use operator_core::sharing::{self, GroupKey};
+
+use crate::stores::Stores;
+
+/// The label that every namespace has, with its name.
+const NAME: &str = "kubernetes.io/metadata.name";
+
+/// Returns the labels of a namespace. With `watchNamespaces`, only its name is known.
+pub(crate) fn namespace_labels(stores: &Stores, name: &str) -> Labels {
+    let namespaces = stores.namespaces.as_ref();
+    match namespaces.and_then(|all| all.get_global(name)) {
+        Some(namespace) => namespace.labels().clone(),
+        None => Labels::from([(NAME.to_owned(), name.to_owned())]),
+    }
+}
+
+/// Returns the group unless it is being deleted.
+pub(crate) fn group(stores: &Stores, key: GroupKey<'_>) -> Option<Arc<GetVpnGroup>> {
+    let group = stores.groups.get(key.namespace, key.name);
+    group.filter(|group| group.metadata.deletion_timestamp.is_none())
+}
+
+/// Returns the groups of other namespaces that `members` name and that allow their `namespace`.
+pub(crate) fn groups_for(
+    stores: &Stores,
+    namespace: &str,
+    members: &[Arc<GroupMember>],
+) -> Vec<Arc<GetVpnGroup>> {
+    let foreign = members.iter().filter(|it| sharing::is_foreign(it));
+    let keys: BTreeSet<_> = foreign.map(|it| GroupKey::of_member(it)).collect();
+    keys.into_iter()
+        .filter(|key| stores.knows(key.namespace))
+        .filter_map(|key| group(stores, key))
+        .filter(|group| allows(stores, group, namespace))
+        .collect()
+}
+
+fn allows(stores: &Stores, group: &GetVpnGroup, namespace: &str) -> bool {
+    sharing::allows(group, namespace, &namespace_labels(stores, namespace))
+}
+
+/// Returns the GroupMembers of other namespaces that name a group in `namespace`, allowed or not.
+pub(crate) fn foreign_members(stores: &Stores, namespace: &str) -> Vec<Arc<GroupMember>> {
+    let mut members = stores.members.all();
+    members.retain(|it| sharing::is_foreign(it) && GroupKey::of_member(it).namespace == namespace);
+    members
+}
+
+/// Returns the namespaces that take part in a group: its own, and the allowed ones with a GroupMember that names it.
+pub(crate) fn namespaces(stores: &Stores, group: &GetVpnGroup) -> BTreeSet<String> {
+    let key = GroupKey::of(group);
+    let mut namespaces = BTreeSet::new();
+    if group.spec.allowed_namespaces.is_some() {
+        let members = foreign_members(stores, key.namespace).into_iter();
+        let of_group = members.filter(|member| GroupKey::of_member(member) == key);
+        namespaces.extend(of_group.filter_map(|member| member.namespace()));
+        namespaces.retain(|namespace| allows(stores, group, namespace));
+    }
+    namespaces.insert(key.namespace.to_owned());
+    namespaces
+}
+
+/// Returns the namespaces whose objects the members in `namespace` depend on, itself included.
+pub(crate) fn linked(stores: &Stores, namespace: &str) -> BTreeSet<String> {
+    let members = stores.members.within(namespace);
+    let keys: BTreeSet<_> = members.iter().map(|it| GroupKey::of_member(it)).collect();
+    let mut linked = BTreeSet::from([namespace.to_owned()]);
+    for group in keys.into_iter().filter_map(|key| group(stores, key)) {
+        let namespaces = namespaces(stores, &group);
+        if namespaces.contains(namespace) {
+            linked.extend(namespaces);
+        }
+    }
+    linked
+}
+
+/// Returns the namespaces whose members the key servers admit; `None` if they admit all.
+pub(crate) fn admitted_namespaces(
+    stores: &Stores,
+    group: &GetVpnGroup,
+) -> Option<BTreeSet<String>> {
+    if !sharing::was_shared(group) {
+        return None;
+    }
+    let names: BTreeSet<String> = match &stores.namespaces {
+        Some(all) => all.all().iter().map(|it| it.name_any()).collect(),
+        None => stores.members.namespaces().map(str::to_owned).collect(),
+    };
+    let labels = names.iter().map(|name| namespace_labels(stores, name));
+    let labels: Vec<Labels> = labels.collect();
+    sharing::admitted_namespaces(group, names.iter().map(String::as_str).zip(&labels))
+}
