@@ -273,6 +273,8 @@ fn of_the_three_things_that_certificates_need_the_one_that_is_wrong_is_named() {
 #[test]
 fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates() {
     let allowed = |value: Value| ("/spec/allowedNamespaces", value);
+    let by_label =
+        allowed(json!({ "from": "Selector", "selector": { "matchLabels": { "team": "a" } } }));
     let psk = json!({ "mode": "PreSharedKey", "preSharedKeySecretRef": { "name": "psk" } });
     run(vec![
         case(
@@ -301,9 +303,16 @@ fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates(
             ],
         ),
         case(
+            "C58, namespaces",
+            &group(),
+            std::slice::from_ref(&by_label),
+            &[allowed(json!({ "from": "Selector", "selector": {} }))],
+            &["spec.allowedNamespaces.selector: must name at least one label"],
+        ),
+        case(
             "C66, nothing selected",
             &group(),
-            &[allowed(json!({ "from": "Selector", "selector": {} }))],
+            std::slice::from_ref(&by_label),
             &[allowed(json!({ "from": "Selector" }))],
             &[
                 "spec.allowedNamespaces: `selector` or `names` must be set when `from` is 'Selector'",

@@ -45,7 +45,7 @@ pub fn questions<'a>(
 }
 
 /// Whether something with these labels is chosen.
-fn fits(selector: &LabelSelector, labels: &Labels) -> bool {
+pub(crate) fn fits(selector: &LabelSelector, labels: &Labels) -> bool {
     labels::fit(labels, &selector.match_labels)
         && selector.match_expressions.iter().all(|expression| {
             let value = labels.get(&expression.key);

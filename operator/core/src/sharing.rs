@@ -7,11 +7,12 @@ use std::fmt;
 
 use crds::v1alpha1::{
     AllowedNamespaces, AuthenticationMode, CertificateIssuer, GetVpnGroup, GroupMember,
-    MemberPlacement, NamespacesFrom, SecurityAssociation,
+    LabelSelector, MemberPlacement, NamespacesFrom, SecurityAssociation,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::labels::{self, Labels};
+use crate::bypass_pods::fits;
+use crate::labels::Labels;
 use crate::rejection::{Reason, Refuse as _, Rejection};
 
 /// The namespace and name of a group.
@@ -94,7 +95,7 @@ fn allowed(group: &GetVpnGroup) -> Option<&AllowedNamespaces> {
 
 /// Returns whether pods of `namespace`, which has these labels, may join the group.
 pub fn allows(group: &GetVpnGroup, namespace: &str, labels: &Labels) -> bool {
-    allows_if(group, namespace, |wanted| labels::fit(labels, wanted))
+    allows_if(group, namespace, |selector| fits(selector, labels))
 }
 
 /// Like [`allows`], for files, which do not have the labels of namespaces: every selector matches.
@@ -102,12 +103,16 @@ pub(crate) fn may_allow(group: &GetVpnGroup, namespace: &str) -> bool {
     allows_if(group, namespace, |_| true)
 }
 
-fn allows_if(group: &GetVpnGroup, namespace: &str, has: impl Fn(&Labels) -> bool) -> bool {
+fn allows_if(
+    group: &GetVpnGroup,
+    namespace: &str,
+    selects: impl Fn(&LabelSelector) -> bool,
+) -> bool {
     GroupKey::of(group).namespace == namespace
         || allowed(group).is_some_and(|allowed| {
             allowed.from == NamespacesFrom::All
                 || allowed.names.iter().flatten().any(|it| it == namespace)
-                || allowed.selector.iter().any(|it| has(&it.match_labels))
+                || allowed.selector.as_ref().is_some_and(&selects)
         })
 }
 
@@ -117,10 +122,7 @@ pub fn admitted_namespaces<'a>(
     known: impl IntoIterator<Item = (&'a str, &'a Labels)>,
 ) -> Option<BTreeSet<String>> {
     let allowed = allowed(group);
-    let allows_all = allowed.is_some_and(|allowed| {
-        let mut selector = allowed.selector.iter();
-        allowed.from == NamespacesFrom::All || selector.any(|it| it.match_labels.is_empty())
-    });
+    let allows_all = allowed.is_some_and(|allowed| allowed.from == NamespacesFrom::All);
     if allows_all || !was_shared(group) || !has_internal_certificates(group) {
         return None;
     }

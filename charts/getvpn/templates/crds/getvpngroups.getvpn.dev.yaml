@@ -137,14 +137,60 @@ spec:
                       Selects allowed namespaces by their labels. Everyone who may label a namespace
                       can then join the group.
                     properties:
+                      matchExpressions:
+                        description: Further conditions on labels.
+                        items:
+                          description: What is asked of one label.
+                          properties:
+                            key:
+                              description: Name of the label.
+                              maxLength: 317
+                              minLength: 1
+                              type: string
+                            operator:
+                              description: |-
+                                `In`: it has one of the values. `NotIn`: it has none of them, or is not there. `Exists`: it is there. `DoesNotExist`: it is
+                                not.
+                              enum:
+                              - In
+                              - NotIn
+                              - Exists
+                              - DoesNotExist
+                              type: string
+                            values:
+                              description: The values.
+                              items:
+                                maxLength: 63
+                                type: string
+                              maxItems: 16
+                              minItems: 1
+                              type: array
+                              x-kubernetes-list-type: atomic
+                          required:
+                          - key
+                          - operator
+                          type: object
+                          x-kubernetes-validations:
+                          - fieldPath: .values
+                            message: "`values` must be set when `operator` is 'In' or 'NotIn', and only then"
+                            rule: (self.operator in ['In', 'NotIn']) == has(self.values)
+                        maxItems: 16
+                        minItems: 1
+                        type: array
+                        x-kubernetes-list-type: atomic
                       matchLabels:
                         additionalProperties:
                           maxLength: 1024
                           type: string
-                        description: Labels that a namespace must have, all of them.
+                        description: Labels with their values.
                         maxProperties: 16
                         type: object
                     type: object
+                    x-kubernetes-validations:
+                    - message: must name at least one label
+                      rule: >-
+                        (has(self.matchLabels) && size(self.matchLabels) > 0) ||
+                        has(self.matchExpressions)
                 type: object
                 x-kubernetes-validations:
                 - fieldPath: .selector

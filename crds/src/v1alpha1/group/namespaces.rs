@@ -4,8 +4,9 @@ use kube::KubeSchema;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::super::field::{StringMap, only_when, string_map};
+use super::super::field::only_when;
 use super::super::group_member::MemberPlacement;
+use super::super::pod_flow::LabelSelector;
 
 /// The rule for names of namespaces. They become patterns of the group's policy, in which `*` would match everything (C66).
 const NAMES: (&str, &str) = (
@@ -34,7 +35,7 @@ pub struct AllowedNamespaces {
     pub names: Option<Vec<String>>,
     /// Selects allowed namespaces by their labels. Everyone who may label a namespace can then join the group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub selector: Option<NamespaceLabels>,
+    pub selector: Option<LabelSelector>,
     /// `Node`: pods of other namespaces may join only with `placement: Node`, so they never hold a key. `Sidecar`: they may
     /// use either placement. Sidecars that already run stay members until their certificates expire.
     #[serde(default)]
@@ -51,14 +52,4 @@ pub enum NamespacesFrom {
     Selector,
     /// Every namespace.
     All,
-}
-
-/// Selects namespaces by their labels.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, KubeSchema)]
-#[serde(rename_all = "camelCase")]
-pub struct NamespaceLabels {
-    /// Labels that a namespace must have, all of them.
-    #[serde(default, skip_serializing_if = "StringMap::is_empty")]
-    #[schemars(schema_with = "string_map::<16>")]
-    pub match_labels: StringMap,
 }

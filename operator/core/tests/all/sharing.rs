@@ -52,6 +52,8 @@ fn a_group_allows_its_own_namespace_and_those_that_it_names_or_selects() {
         [true, false, false, false]
     );
     assert_eq!(allowed(SHOP), [true, true, true, false]);
+    let by_expression = "  allowedNamespaces: { from: Selector, selector: { matchExpressions: [{ key: team, operator: In, values: [a] }] } }\n";
+    assert_eq!(allowed(by_expression), [true, false, true, false]);
     assert_eq!(allowed("  allowedNamespaces: { from: All }\n"), [true; 4]);
 }
 
