@@ -341,8 +341,7 @@ fn pods_that_run_change_to_the_keys_of_a_group_that_is_made_again_and_send_nothi
     std::thread::scope(|scope| {
         let _load = scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
-                // With a shorter interval, ping waits in a busy loop.
-                let command = ["ping", "-q", "-i", "0.02", "-w", "2", &to];
+                let command = ["ping", "-q", "-i", "0.005", "-w", "2", &to];
                 let _lost = cluster.exec(&space.name, "one", "main", &command);
             }
         });
