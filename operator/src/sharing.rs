@@ -47,10 +47,13 @@ fn allows(stores: &Stores, group: &GetVpnGroup, namespace: &str) -> bool {
     sharing::allows(group, namespace, &namespace_labels(stores, namespace))
 }
 
-/// Returns the GroupMembers of other namespaces that name a group in `namespace`, allowed or not.
-pub(crate) fn foreign_members(stores: &Stores, namespace: &str) -> Vec<Arc<GroupMember>> {
+/// Returns the GroupMembers of all namespaces, allowed or not, that name a group for which `wanted` returns true.
+pub(crate) fn members_of(
+    stores: &Stores,
+    wanted: impl Fn(GroupKey<'_>) -> bool,
+) -> Vec<Arc<GroupMember>> {
     let mut members = stores.members.all();
-    members.retain(|it| sharing::is_foreign(it) && GroupKey::of_member(it).namespace == namespace);
+    members.retain(|member| wanted(GroupKey::of_member(member)));
     members
 }
 
@@ -59,9 +62,8 @@ pub(crate) fn namespaces(stores: &Stores, group: &GetVpnGroup) -> BTreeSet<Strin
     let key = GroupKey::of(group);
     let mut namespaces = BTreeSet::new();
     if group.spec.allowed_namespaces.is_some() {
-        let members = foreign_members(stores, key.namespace).into_iter();
-        let of_group = members.filter(|member| GroupKey::of_member(member) == key);
-        namespaces.extend(of_group.filter_map(|member| member.namespace()));
+        let members = members_of(stores, |group| group == key);
+        namespaces.extend(members.iter().filter_map(|member| member.namespace()));
         namespaces.retain(|namespace| allows(stores, group, namespace));
     }
     namespaces.insert(key.namespace.to_owned());

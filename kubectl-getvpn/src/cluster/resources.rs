@@ -10,7 +10,7 @@ use kube::api::ListParams;
 use operator_core::group_member::pods::concerned;
 use operator_core::labels;
 use operator_core::selection::Selectors;
-use operator_core::sharing::is_foreign;
+use operator_core::sharing::names_local_group;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -177,8 +177,7 @@ pub(super) fn remove(object: &mut Value, pointer: &str, names: &[&str]) {
 
 /// What is said of those of `members` that are for a group.
 fn reports(group: &str, members: &[GroupMember]) -> Value {
-    let of_group =
-        |member: &&GroupMember| member.spec.group_ref.name == group && !is_foreign(member);
+    let of_group = |member: &&GroupMember| names_local_group(member, group);
     members
         .iter()
         .filter(of_group)
@@ -274,8 +273,7 @@ pub async fn member_pods(
     let here = connection.here();
     let members: Vec<GroupMember> = here.list(None, "list GroupMembers").await?;
     let all = Selectors::new(&members);
-    let of_group =
-        |member: &&GroupMember| member.spec.group_ref.name == group && !is_foreign(member);
+    let of_group = |member: &&GroupMember| names_local_group(member, group);
     let selector = format!("{}={}", labels::ROLE, labels::MEMBER);
     let pods = here.list(Some(&selector), "list pods with a sidecar");
     let with_member = |pod: Pod| {

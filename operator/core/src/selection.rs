@@ -151,7 +151,7 @@ pub fn pod_selectors<'a>(
     const MOST: usize = 5_000;
     let of_group = members
         .into_iter()
-        .filter(|member| member.spec.group_ref.name == group && !sharing::is_foreign(member));
+        .filter(|member| sharing::names_local_group(member, group));
     let selectors = Selectors::new(of_group.take(MOST));
     let selector = |member: &&GroupMember| {
         let selector = member.spec.pod_selector.clone();

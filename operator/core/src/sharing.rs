@@ -74,6 +74,11 @@ pub fn is_foreign(member: &GroupMember) -> bool {
     GroupKey::of_member(member).namespace != namespace(&member.metadata)
 }
 
+/// Returns whether `member` names the group `name` of its own namespace.
+pub fn names_local_group(member: &GroupMember, name: &str) -> bool {
+    member.spec.group_ref.name == name && !is_foreign(member)
+}
+
 /// Returns whether other namespaces may have certificates of the group. These stay valid after `allowedNamespaces` is removed.
 pub fn was_shared(group: &GetVpnGroup) -> bool {
     let status = group.status.as_ref();

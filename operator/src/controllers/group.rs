@@ -135,8 +135,7 @@ impl Reconciliation<'_> {
         let members = census::count(&self.worker.context, self.group, rows, memory);
         let observations = &self.worker.observations;
         if observations.put(self.own, self.name, programmed.rows.clone()) {
-            let mut members = stores.members.all();
-            members.retain(|member| GroupKey::of_member(member) == GroupKey::of(self.group));
+            let members = sharing::members_of(stores, |group| group == GroupKey::of(self.group));
             self.worker.queues.members.push_all(members);
         }
         let selectors = pod_selectors(all.members.iter().map(AsRef::as_ref), self.name);

@@ -16,6 +16,7 @@ use crate::api::Kind;
 use crate::context::Context;
 use crate::node_agents::is_agent;
 use crate::node_agents::running_pods::is_on_node;
+use crate::sharing;
 use crate::store::{self, Objects, Touch};
 use crate::stores::Stores;
 
@@ -78,11 +79,7 @@ fn related(queues: &Queues, stores: &Stores, namespace: &str, group: impl Fn(&st
     let mut associations = stores.associations.within(namespace);
     associations.retain(|association| group(&association.spec.group_ref.name));
     queues.associations.push_all(associations);
-    let mut members = stores.members.all();
-    members.retain(|member| {
-        let key = GroupKey::of_member(member);
-        key.namespace == namespace && group(key.name)
-    });
+    let members = sharing::members_of(stores, |key| key.namespace == namespace && group(key.name));
     queues.members.push_all(members);
 }
 

@@ -235,9 +235,9 @@ fn listen_in<K: Kind>(
 /// Returns the namespace of an object, and the namespaces whose GroupMembers name a group in it.
 fn with_foreign<K: Kind>(stores: &Stores, object: &K) -> BTreeSet<String> {
     let own = object.meta().namespace.clone().unwrap_or_default();
-    let members = sharing::foreign_members(stores, &own).into_iter();
+    let members = sharing::members_of(stores, |group| group.namespace == own).into_iter();
     let others = members.filter_map(|member| member.metadata.namespace.clone());
-    others.chain([own]).collect()
+    others.chain([own.clone()]).collect()
 }
 
 fn group_namespace(member: &GroupMember) -> String {

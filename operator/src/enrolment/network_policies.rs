@@ -38,19 +38,19 @@ pub(super) fn of(
         .iter()
         .map(|name| (name.as_str(), namespace_labels(stores, name)))
         .collect();
-    let mut pods = stores.pods.all();
-    pods.retain(|pod| labels::role(&pod.metadata) == Some(labels::MEMBER) && !has_ended(pod));
-    let of_pods: Vec<Vec<IpAddr>> = pods.iter().map(|pod| addresses(pod)).collect();
+    let all_pods = stores.pods.all();
+    let pods: Vec<(_, _, Vec<IpAddr>)> = all_pods
+        .iter()
+        .filter_map(|pod| Some((pod, namespaces.get(pod.metadata.namespace.as_deref()?)?)))
+        .filter(|(pod, _)| labels::role(&pod.metadata) == Some(labels::MEMBER) && !has_ended(pod))
+        .map(|(pod, namespace)| (pod, namespace, addresses(pod)))
+        .collect();
     let members: Vec<PolicyPod<'_>> = pods
         .iter()
-        .zip(&of_pods)
-        .filter_map(|(pod, addresses)| {
-            let namespace = namespaces.get(pod.metadata.namespace.as_deref()?)?;
-            Some(PolicyPod {
-                pod,
-                addresses,
-                namespace,
-            })
+        .map(|(pod, namespace, addresses)| PolicyPod {
+            pod,
+            addresses,
+            namespace,
         })
         .collect();
     let own = PolicyPod {

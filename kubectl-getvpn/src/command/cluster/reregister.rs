@@ -8,7 +8,7 @@ use futures::StreamExt;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::labels;
-use operator_core::sharing::is_foreign;
+use operator_core::sharing::names_local_group;
 use serde_json::Value;
 
 use super::Session;
@@ -173,7 +173,7 @@ fn machines(members: &[GroupMember], pods: &[(Pod, GroupMember)], group: &str) -
     };
     members
         .iter()
-        .filter(|member| member.spec.group_ref.name == group && !is_foreign(member))
+        .filter(|member| names_local_group(member, group))
         .filter(|member| member.spec.pod_selector.is_none())
         .map(ResourceExt::name_any)
         .filter(without_pods)

@@ -29,7 +29,7 @@ const LISTING: Duration = Duration::from_secs(60);
 const SIGNING_KEY: &str = "key.pem";
 const PASSPHRASE: &str = "passphrase";
 
-/// What the key servers should hold.
+/// The desired state of a group on its key servers.
 #[derive(Clone, Copy)]
 pub(super) struct Wanted<'a> {
     /// `None` while the group's resources are refused.
