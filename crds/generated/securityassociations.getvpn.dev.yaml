@@ -185,8 +185,15 @@ spec:
                       - Permit
                       - Deny
                       type: string
+                    between:
+                      description: The ends of a rule that names no networks.
+                      enum:
+                      - Members
+                      type: string
                     destination:
-                      description: Destination of the packets. May be a multicast prefix.
+                      description: >-
+                        Destination of the packets. May be a multicast prefix. Required unless
+                        `between` is set.
                       maxLength: 43
                       minLength: 1
                       type: string
@@ -250,7 +257,7 @@ spec:
                       minimum: 1
                       type: integer
                     source:
-                      description: Source of the packets.
+                      description: Source of the packets. Required unless `between` is set.
                       maxLength: 43
                       minLength: 1
                       type: string
@@ -277,14 +284,12 @@ spec:
                       x-kubernetes-list-type: atomic
                   required:
                   - action
-                  - destination
                   - name
-                  - source
                   type: object
                   x-kubernetes-validations:
                   - fieldPath: .destination
                     message: "`source` and `destination` must be of the same IP family"
-                    rule: "!isCIDR(self.source) || !isCIDR(self.destination) || cidr(self.source).ip().family() == cidr(self.destination).ip().family()"
+                    rule: "!has(self.source) || !has(self.destination) || !isCIDR(self.source) || !isCIDR(self.destination) || cidr(self.source).ip().family() == cidr(self.destination).ip().family()"
                   - fieldPath: .sourcePorts
                     message: "`sourcePorts` may be set only when `protocol` is 'TCP' or 'UDP'"
                     rule: "!has(self.sourcePorts) || self.protocol in ['TCP', 'UDP']"
@@ -296,7 +301,16 @@ spec:
                     rule: "!has(self.protocolNumber) || self.protocol == 'Any'"
                   - fieldPath: .protocol
                     message: "`protocol` must be 'ICMP' for IPv4 and 'ICMPv6' for IPv6"
-                    rule: "!isCIDR(self.source) || !(self.protocol in ['ICMP', 'ICMPv6']) || (cidr(self.source).ip().family() == 6) == (self.protocol == 'ICMPv6')"
+                    rule: "!has(self.source) || !isCIDR(self.source) || !(self.protocol in ['ICMP', 'ICMPv6']) || (cidr(self.source).ip().family() == 6) == (self.protocol == 'ICMPv6')"
+                  - message: either `source` and `destination`, or `between` must be set
+                    rule: >-
+                      has(self.between) != has(self.source) && has(self.between) !=
+                      has(self.destination)
+                  - fieldPath: .action
+                    message: >-
+                      must be 'Permit' when `between` is set; to leave ports unencrypted, put a Deny
+                      rule from '0.0.0.0/0' to '0.0.0.0/0' in front
+                    rule: "!has(self.between) || self.action == 'Permit'"
                 maxItems: 64
                 minItems: 1
                 type: array

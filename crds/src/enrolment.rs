@@ -88,6 +88,9 @@ pub struct WatchAnswer {
     /// Where each group began.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub origins: Vec<GroupOrigin>,
+    /// Set for members that support the feed. Their configuration has no Services.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feed: Option<crate::feed::Settings>,
 }
 
 impl WatchAnswer {

@@ -6,7 +6,7 @@
 //! | users | the operator | [`v1alpha1`], the custom resources of `getvpn.dev` |
 //! | operator, administrators | key servers | [`policy`], [`admin`], [`key_server_config`] |
 //! | operator, administrators | members | [`member_config`], [`services`] |
-//! | members in pods | the operator | [`enrolment`], at the places of [`pod`] |
+//! | members in pods | the operator | [`enrolment`] and [`feed`], at the places of [`pod`] |
 //! | webhook, agents of nodes | one another | [`node_member`] |
 //! | members elsewhere | the operator | [`signer`] |
 //!
@@ -22,6 +22,7 @@
 
 pub mod admin;
 pub mod enrolment;
+pub mod feed;
 pub mod identity;
 pub mod key_server_config;
 pub mod member_config;

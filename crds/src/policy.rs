@@ -1,6 +1,6 @@
 //! The policy of a group, as an administrator or the operator hands it to the key server.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,13 @@ pub use validate::{PolicyError, ValidatedPolicy};
 pub const MOST_RULES: usize = 64;
 /// Most entries the rules of a group may expand to, since each pair of port ranges is one entry on the wire.
 pub const MOST_ENTRIES: usize = 512;
+
+/// The source and destination of a rule that matches traffic between the pods of the group, for IPv4 and for IPv6. No packet is
+/// sent to the unspecified address, so the rule matches nothing on a member that has no roster.
+pub const MEMBERS: [IpNet; 2] = [
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 32),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 128),
+];
 
 /// Everything that decides which traffic of a group is protected and how its keys are made and delivered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -265,6 +272,11 @@ impl GroupPolicy {
 }
 
 impl Rule {
+    /// Returns whether the rule matches traffic between the pods of the group. See [`MEMBERS`].
+    pub fn is_between_members(&self) -> bool {
+        self.source == self.destination && MEMBERS.contains(&self.source)
+    }
+
     /// Lines it takes in a member's access list: one for each pair of its port ranges.
     pub fn entries(&self) -> usize {
         self.source_ports.len().max(1) * self.destination_ports.len().max(1)

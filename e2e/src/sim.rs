@@ -18,6 +18,7 @@ mod faults;
 mod network;
 mod plant;
 mod policy;
+pub mod roster;
 mod server;
 mod site;
 mod world;

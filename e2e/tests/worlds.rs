@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use e2e::sim::roster::{self, Defect};
 use e2e::sim::{
     Event, Outage, Plant, Report, Rule, Seen, Violation, run, run_day, run_event, run_outage,
 };
@@ -179,5 +180,17 @@ fn no_packet_is_lost_when_everybody_has_to_register_again() {
 fn no_packet_is_lost_when_all_key_servers_start_from_an_old_backup() {
     for seed in 0..20 {
         run_event(seed, Event::Restore).unwrap_or_else(|broken| panic!("{broken}"));
+    }
+}
+
+#[test]
+fn no_pod_sends_unencrypted_to_another_while_pods_come_and_go_and_feeds_fail() {
+    let hellos: usize = (0..100)
+        .map(|seed| roster::run(seed, None).expect("safe"))
+        .sum();
+    assert!(hellos > 100, "only {hellos} hellos were needed");
+    for defect in [Defect::NoBarrier, Defect::NoHellos] {
+        let found = (0..PLANT_SEEDS).any(|seed| roster::run(seed, Some(defect)).is_err());
+        assert!(found, "{defect:?}");
     }
 }

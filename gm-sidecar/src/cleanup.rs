@@ -5,7 +5,7 @@ use crate::datapath::remove_diversion;
 use crate::guard::Guard;
 use crate::network::Network;
 use crate::runner::RunError;
-use crate::{network_policies, services};
+use crate::{network_policies, tables};
 
 /// Removes routes, device and firewall rules of the member `name`, which does not run. Needs a tokio runtime.
 pub(crate) async fn remove(
@@ -17,8 +17,8 @@ pub(crate) async fn remove(
     let mut network = Network::open(routing, &[], device).await?;
     network.remove().await?;
     network.remove_device().await?;
-    services::remove(name)?;
     network_policies::remove(name)?;
     Guard::remove(name)?;
+    tables::remove(name)?;
     Ok(remove_diversion(name)?)
 }

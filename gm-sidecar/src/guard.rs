@@ -34,6 +34,8 @@ pub use translation::{has_legacy_nat, keep_addresses};
 pub(crate) use fragments::{
     are_marked as fragments_are_marked, diversion_mark, mark as fragment_mark,
 };
+pub(crate) use matches::{ROSTER_MARK, selector_match, words};
+pub(crate) use ruleset::LINK_CONTROL;
 pub(crate) use translated::mark as translated_mark;
 
 /// Beginning of the names of counters of packets that may be clear.

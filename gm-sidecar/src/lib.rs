@@ -31,7 +31,7 @@ pub mod program;
 pub mod reach;
 pub mod renewal;
 pub mod runner;
-pub mod services;
+pub mod tables;
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;

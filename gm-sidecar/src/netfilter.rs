@@ -1,6 +1,7 @@
 //! Questions to the kernel's netfilter: its rules, and the connections that it tracks.
 
 pub(crate) mod connections;
+pub(crate) mod elements;
 
 use std::io;
 

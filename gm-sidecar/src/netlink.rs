@@ -23,13 +23,18 @@ pub(crate) fn send<T: NetlinkSerializable>(
     message: T,
     flags: u16,
 ) -> io::Result<()> {
+    socket.send(&encode(message, flags), 0).map(drop)
+}
+
+/// Encodes a request.
+pub(crate) fn encode<T: NetlinkSerializable>(message: T, flags: u16) -> Vec<u8> {
     let mut header = NetlinkHeader::default();
     header.flags = NLM_F_REQUEST | flags;
     let mut packet = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(message));
     packet.finalize();
-    let mut octets = vec![0; packet.buffer_len()];
-    packet.serialize(&mut octets);
-    socket.send(&octets, 0).map(drop)
+    let mut bytes = vec![0; packet.buffer_len()];
+    packet.serialize(&mut bytes);
+    bytes
 }
 
 /// Hands every message of an answer to `take`, up to the end of the answer.

@@ -146,7 +146,20 @@ impl Network {
     /// Errors: [`NetworkError`]. Unencrypted traffic is impossible even then: the firewall rules do not depend on
     /// routes.
     pub async fn apply(&mut self, plan: &TrafficPlan, tun_index: u32) -> Result<(), NetworkError> {
-        let (host, held) = self.host().await?;
+        let (mut host, held) = self.host().await?;
+        if plan.roster_groups().next().is_some() {
+            host.main_routes = self.kernel.main_routes().await?;
+            if self
+                .basis
+                .as_ref()
+                .is_none_or(|it| it.host.main_routes.is_empty())
+            {
+                // Sockets size their segments for the protected interface, from which the mark diverts them.
+                for index in self.interface_indices().await? {
+                    self.fit_trains(index).await;
+                }
+            }
+        }
         if self.held.is_some_and(|known| known != held) {
             // As systemd-networkd does when it starts: it removes the rules that it did not make.
             tracing::warn!("routing rules or routes of this member were removed; restoring them");
@@ -270,10 +283,10 @@ impl Network {
 
     /// Lets the kernel hand over only as much of a flow at once as fits one burst after sealing. With more, every read
     /// makes a full burst and a short one, which costs as much. A kernel that refuses only makes the data path slower.
-    pub async fn fit_trains(&self, tun_index: u32) {
+    pub async fn fit_trains(&self, device: u32) {
         if let Err(error) = self
             .kernel
-            .set_largest_segmentation(tun_index, LARGEST_READ)
+            .set_largest_segmentation(device, LARGEST_READ)
             .await
         {
             tracing::debug!(%error, "reads of the TUN device are longer than a burst");

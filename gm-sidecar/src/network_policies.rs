@@ -5,10 +5,11 @@
 use std::fmt::Write as _;
 
 use crds::member_config::network_policies::{Allowed, AllowedPorts, NetworkPolicies};
+use crds::services::ServiceProtocol;
+use gm_core::feed::HELLO_PORT;
 use ipnet::IpNet;
 
 use crate::guard::{GuardError, TableFamily, commit, has_table, remove_table, without};
-use crate::services;
 
 /// Puts `policies` in force in place of those before; with none, nothing is limited.
 /// Errors: [`GuardError`]; what was in force before still is.
@@ -57,6 +58,10 @@ fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String
              \t\t{interface} != \"{tun_device}\" accept\n\t\tct state established,related accept\n"
         );
         if let Some(allowed) = allowed {
+            if chain == "egress" {
+                // The receiving member consumes hellos.
+                let _ = writeln!(text, "\t\tudp dport {HELLO_PORT} udp length 8 accept");
+            }
             for allowed in allowed {
                 for ends in ends(allowed, address) {
                     if allowed.ports.is_empty() {
@@ -100,7 +105,11 @@ fn ends(allowed: &Allowed, address: &str) -> Vec<String> {
 }
 
 fn destination(ports: &AllowedPorts) -> String {
-    let protocol = services::word(ports.protocol);
+    let protocol = match ports.protocol {
+        ServiceProtocol::Tcp => "tcp",
+        ServiceProtocol::Udp => "udp",
+        ServiceProtocol::Sctp => "sctp",
+    };
     match &ports.ports {
         Some(ports) => format!("{protocol} dport {}-{}", ports.0.start(), ports.0.end()),
         None => format!("meta l4proto {protocol}"),

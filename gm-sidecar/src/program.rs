@@ -25,7 +25,7 @@ use crate::network::{NetworkError, other_tunnels};
 use crate::node::{agent, inside, plugin, wait};
 use crate::pod::{self, PodError, Surroundings, probe};
 use crate::renewal::Renewal;
-use crate::runner::{self, Feed, Handover, RunError, RunOptions};
+use crate::runner::{self, Handover, Inputs, RunError, RunOptions};
 use crate::{privileges, reach};
 
 /// A message for the user, and the exit code that goes with it.
@@ -129,14 +129,15 @@ fn run(arguments: RunArguments) -> Result<(), Failure> {
     let renewal = Renewal::new(&config);
     runtime()?.block_on(async {
         let (trigger, shutdown) = Shutdown::on_signals().map_err(Failure::running)?;
-        let (updates, feed) = mpsc::channel(1);
-        let follower = tokio::spawn(renewal.follow(updates));
-        let feed = Feed {
-            updates: feed,
+        let (sender, updates) = mpsc::channel(1);
+        let follower = tokio::spawn(renewal.follow(sender));
+        let inputs = Inputs {
+            updates,
+            tables: crate::tables::Tables::default(),
             latest: LatestReport::default(),
             operator: None,
         };
-        let result = runner::run(config, guarded, options, feed, trigger, shutdown).await;
+        let result = runner::run(config, guarded, options, inputs, trigger, shutdown).await;
         follower.abort();
         result.map(drop).map_err(explain)
     })

@@ -31,7 +31,8 @@ use crate::guard::Guard;
 use crate::ike::{Arrival, IkeSockets, RekeyGroup};
 use crate::metrics::LatestReport;
 use crate::network::{Network, NetworkError};
-use crate::{network_policies, or_never, services};
+use crate::tables::{self, Tables};
+use crate::{network_policies, or_never};
 use drops::Drops;
 use enforcement::Enforcement;
 use journal::Journal;
@@ -71,13 +72,15 @@ pub struct Update {
 }
 
 /// What connects a running member with whoever configures it.
-pub struct Feed {
+pub struct Inputs {
     /// Where configurations come from.
     pub updates: mpsc::Receiver<Update>,
     /// Where the member's state goes.
     pub latest: LatestReport,
-    /// Where answers to whoever feeds us come from, if that must pass the firewall rules.
+    /// The operator's address, whose responses must pass the firewall rules. Only a pod has one.
     pub operator: Option<watch::Receiver<Option<SocketAddr>>>,
+    /// The tables that the operator's feed changes.
+    pub tables: Tables,
 }
 
 /// Everything a running member has.
@@ -87,7 +90,9 @@ struct Runner {
     ike: IkeSockets,
     network: Network,
     enforcement: Enforcement,
-    outdated: reconfiguring::Outdated,
+    tables: Tables,
+    /// Whether the kernel's NetworkPolicies differ from the configuration.
+    policies_outdated: bool,
     news: KernelNews,
     operator: Option<watch::Receiver<Option<SocketAddr>>>,
     data_path: Handle,
@@ -268,7 +273,12 @@ impl Runner {
 
     /// Brings packet path and kernel in line with the state machine.
     async fn enforce(&mut self) {
-        let plan = self.member.traffic_plan();
+        let mut plan = self.member.traffic_plan();
+        if !self.tables.prepare(&plan) {
+            // Without its roster, a rule between members would match nothing.
+            plan.closed = true;
+            self.enforce_at = Some(clock::now() + GATHERED);
+        }
         let rekey_groups = self.join_rekey_groups();
         // What is to be encrypted from now on is led to the packet path once that can do it, and unencrypted packets are
         // stopped last; what may go unencrypted from now on is let pass first, and leaves the packet path last. So no packet
@@ -292,8 +302,9 @@ impl Runner {
             self.enforcement.set_routes(&plan, &mut self.network).await;
         }
         if !guard_first {
-            self.enforcement.set_guard(plan, &rekey_groups);
+            self.enforcement.set_guard(plan.clone(), &rekey_groups);
         }
+        self.tables.finish(&plan);
         self.judge_groups("keys", "no keys for group", |group| !group.has_keys());
         let waiting = "waiting until running members switch to the new keys of group";
         self.judge_groups("activation", waiting, Membership::awaits_activation);
@@ -374,9 +385,9 @@ impl Runner {
         }
         self.data_path.shutdown();
         if remove_guard {
-            services::remove(&self.config.name)?;
             network_policies::remove(&self.config.name)?;
             Guard::remove(&self.config.name)?;
+            tables::remove(&self.config.name)?;
         } else {
             tracing::info!("the firewall rules stay active; `gm-sidecar cleanup` removes them");
         }

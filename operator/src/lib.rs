@@ -25,6 +25,7 @@ pub mod enrolment;
 pub mod error;
 pub mod events;
 pub mod fetch;
+mod group_pods;
 pub mod judged;
 pub mod key_servers;
 pub mod lease;

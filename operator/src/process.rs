@@ -20,6 +20,7 @@ use crate::check;
 use crate::cli::{Arguments, Command, Switch};
 use crate::context::Context;
 use crate::controllers;
+use crate::enrolment::{Changes, Feeds};
 use crate::lease::KubernetesLease;
 use crate::metrics::Metrics;
 use crate::serving::{self, Serving};
@@ -95,9 +96,9 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         serving = serving::start(&context.client, &context.arguments, &mut tasks) => serving,
         () = async { shutdown.clone().wait().await } => return Ok(()),
     };
-    endpoints(&context, &serving, &shutdown, &mut tasks, &mut servers).await?;
+    let feeds = endpoints(&context, &serving, &shutdown, &mut tasks, &mut servers).await?;
     health.unblock("endpoints");
-    let mut acting = tokio::spawn(lead(context.clone(), serving, shutdown.clone()));
+    let mut acting = tokio::spawn(lead(context.clone(), serving, feeds, shutdown.clone()));
     let mut ending = shutdown.clone();
     let ended = tokio::select! {
         // Asked to end, everything does: that is no failure.
@@ -146,15 +147,15 @@ async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
         .with_context(|| format!("{flag} {address}"))
 }
 
-/// Starts the webhook and the enrolment endpoint. Every replica has them.
+/// Starts the webhook and the enrolment endpoint. Every replica has them. Returns what the leader needs to serve the feeds.
 async fn endpoints(
     context: &Context,
     serving: &Serving,
     shutdown: &Shutdown,
     tasks: &mut JoinSet<()>,
     servers: &mut JoinSet<()>,
-) -> anyhow::Result<()> {
-    let arguments = &context.arguments;
+) -> anyhow::Result<Option<(Feeds, Changes)>> {
+    let (arguments, mut for_leader) = (&context.arguments, None);
     if arguments.webhook == Switch::Enabled {
         let router = webhook::router(context.clone(), serving.identity.clone());
         let listener = bind("--webhook-listen", arguments.webhook_listen).await?;
@@ -163,11 +164,14 @@ async fn endpoints(
     }
     if arguments.enrolment == Switch::Enabled {
         let changes = enrolment::follow(&context.stores, tasks);
+        let feeds = Feeds::default();
+        for_leader = Some((feeds.clone(), changes.clone()));
         let router = enrolment::router(enrolment::Enrolment {
             context: context.clone(),
             identity: serving.identity.clone(),
             bypass_pods: enrolment::BypassPods::follow(context, &changes, tasks),
             changes,
+            feeds,
             pod_events: enrolment::PodEvents::default(),
             judgements: enrolment::Judgements::default(),
             refusals: Arc::default(),
@@ -176,11 +180,16 @@ async fn endpoints(
         let (tls, shutdown) = (serving.tls.clone(), shutdown.clone());
         servers.spawn(https::serve(ENROLMENT, listener, tls, router, shutdown));
     }
-    Ok(())
+    Ok(for_leader)
 }
 
 /// Acts for as long as this replica has the right to, until the shutdown.
-async fn lead(context: Context, serving: Serving, mut shutdown: Shutdown) -> anyhow::Result<()> {
+async fn lead(
+    context: Context,
+    serving: Serving,
+    feeds: Option<(Feeds, Changes)>,
+    mut shutdown: Shutdown,
+) -> anyhow::Result<()> {
     let arguments = &context.arguments;
     let mut lease = match arguments.leader_election {
         Switch::Disabled => None,
@@ -212,7 +221,10 @@ async fn lead(context: Context, serving: Serving, mut shutdown: Shutdown) -> any
         match (held, acting.take()) {
             (true, None) => {
                 tracing::info!("this replica is the leader");
-                acting = Some(controllers::start(&context, &serving, &shutdown));
+                let started = acting.insert(controllers::start(&context, &serving, &shutdown));
+                if let Some((feeds, changes)) = feeds.clone() {
+                    started.spawn(feeds.serve(context.clone(), changes));
+                }
             }
             (false, Some(running)) => {
                 tracing::warn!("this replica is not the leader any more");

@@ -77,7 +77,11 @@ pub(crate) fn changed_in<K: Kind, M: PartialEq + Clone + Send>(
                 let mark = mark(object);
                 known.insert(name, mark.clone()) != Some(mark)
             }
-            Touch::Gone(_) => known.remove(&name).is_some(),
+            // The listener may have started after the object was last seen.
+            Touch::Gone(_) => {
+                known.remove(&name);
+                true
+            }
         }
     }
 }

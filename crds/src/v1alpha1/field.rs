@@ -76,9 +76,16 @@ pub struct SecretRef {
 }
 
 /// An IP prefix without host bits, such as `10.0.0.0/8` or `fd00::/16` (C15).
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Cidr(pub String);
+
+impl Cidr {
+    /// Returns whether the field was left out.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
 
 impl JsonSchema for Cidr {
     fn inline_schema() -> bool {

@@ -198,7 +198,7 @@ pub enum AntiReplayMode {
 #[serde(rename_all = "camelCase")]
 #[x_kube(
     // C16; an end that is no CIDR at all has its own message already
-    validation = Rule::new("!isCIDR(self.source) || !isCIDR(self.destination) || cidr(self.source).ip().family() == cidr(self.destination).ip().family()")
+    validation = Rule::new("!has(self.source) || !has(self.destination) || !isCIDR(self.source) || !isCIDR(self.destination) || cidr(self.source).ip().family() == cidr(self.destination).ip().family()")
         .message("`source` and `destination` must be of the same IP family").field_path(".destination"),
     // C17
     validation = only_with_ports("sourcePorts"),
@@ -207,8 +207,13 @@ pub enum AntiReplayMode {
     validation = Rule::new("!has(self.protocolNumber) || self.protocol == 'Any'")
         .message("`protocolNumber` may be set only when `protocol` is 'Any'").field_path(".protocolNumber"),
     // C42
-    validation = Rule::new("!isCIDR(self.source) || !(self.protocol in ['ICMP', 'ICMPv6']) || (cidr(self.source).ip().family() == 6) == (self.protocol == 'ICMPv6')")
+    validation = Rule::new("!has(self.source) || !isCIDR(self.source) || !(self.protocol in ['ICMP', 'ICMPv6']) || (cidr(self.source).ip().family() == 6) == (self.protocol == 'ICMPv6')")
         .message("`protocol` must be 'ICMP' for IPv4 and 'ICMPv6' for IPv6").field_path(".protocol"),
+    // C67
+    validation = Rule::new("has(self.between) != has(self.source) && has(self.between) != has(self.destination)")
+        .message("either `source` and `destination`, or `between` must be set"),
+    validation = Rule::new("!has(self.between) || self.action == 'Permit'")
+        .message("must be 'Permit' when `between` is set; to leave ports unencrypted, put a Deny rule from '0.0.0.0/0' to '0.0.0.0/0' in front").field_path(".action"),
 )]
 pub struct TrafficRule {
     /// Name of the rule, unique in this object. It appears in messages and counters.
@@ -224,9 +229,15 @@ pub struct TrafficRule {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(range(min = 1, max = 255))]
     pub protocol_number: Option<i32>,
-    /// Source of the packets.
+    /// `Members`: the rule matches unicast packets between two pods of the group, of both IP versions. It takes the place of
+    /// `source` and `destination`. Gateways and VMs ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub between: Option<Between>,
+    /// Source of the packets. Required unless `between` is set.
+    #[serde(default, skip_serializing_if = "Cidr::is_empty")]
     pub source: Cidr,
-    /// Destination of the packets. May be a multicast prefix.
+    /// Destination of the packets. May be a multicast prefix. Required unless `between` is set.
+    #[serde(default, skip_serializing_if = "Cidr::is_empty")]
     pub destination: Cidr,
     /// Source ports; any by default. Only for TCP and UDP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -241,6 +252,13 @@ pub struct TrafficRule {
     /// `Auto`: if source and destination differ, a rule for the return direction is added. `Disabled`: it is not.
     #[serde(default)]
     pub mirror: Mirror,
+}
+
+/// The ends of a rule that names no networks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum Between {
+    /// Any two pods of the group.
+    Members,
 }
 
 /// Protocol of a packet.

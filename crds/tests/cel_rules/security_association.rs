@@ -19,6 +19,8 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
         for (key, value) in more.as_object().expect("an object") {
             rule[key] = value.clone();
         }
+        let fields = rule.as_object_mut().expect("an object");
+        fields.retain(|_, value| !value.is_null());
         rules(rule)
     };
     let cidr = "spec.rules[1].source: must be a CIDR without host bits, for example '10.0.0.0/8'";
@@ -90,6 +92,15 @@ fn rules_of_a_security_association_say_what_can_be_enforced() {
             )],
             &[rule(json!({ "protocol": "ICMPv6" }))],
             &["spec.rules[1].protocol: `protocol` must be 'ICMP' for IPv4 and 'ICMPv6' for IPv6"],
+        ),
+        case(
+            "C67",
+            &base,
+            &[rule(
+                json!({ "action": "Permit", "between": "Members", "source": null, "destination": null }),
+            )],
+            &[rule(json!({ "action": "Permit", "between": "Members" }))],
+            &["spec.rules[1]: either `source` and `destination`, or `between` must be set"],
         ),
         case(
             "C51",

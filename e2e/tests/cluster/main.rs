@@ -19,6 +19,7 @@ mod pod_life;
 mod pre_shared_keys;
 mod quickstart;
 mod roles;
+mod roster;
 mod routers;
 mod secrets;
 mod services;

@@ -9,6 +9,7 @@ pub mod data_plane;
 pub mod delivery_queue;
 pub mod drop_reason;
 pub mod esp;
+pub mod feed;
 pub mod ip;
 pub mod member;
 pub mod offenders;

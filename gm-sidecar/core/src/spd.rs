@@ -6,6 +6,7 @@
 
 use std::ops::RangeInclusive;
 
+use crds::policy::MEMBERS;
 pub use gikev2::wire::AddressRange;
 
 use crate::ip::Family;
@@ -21,6 +22,13 @@ pub struct Selector {
     /// Source ports; the full range also matches protocols without ports.
     pub source_ports: RangeInclusive<u16>,
     pub destination_ports: RangeInclusive<u16>,
+}
+
+impl Selector {
+    /// Returns whether the rule matches traffic between the pods of its group ([`MEMBERS`]). The kernel checks the roster.
+    pub fn is_between_members(&self) -> bool {
+        self.source == self.destination && MEMBERS.map(AddressRange::network).contains(&self.source)
+    }
 }
 
 /// What happens to a packet that matches.
@@ -73,6 +81,8 @@ struct Line {
     /// `None` for the member's own exclusions.
     group: Option<u16>,
     action: Action,
+    /// Whether the rule is between members. Its ranges then contain all addresses.
+    between_members: bool,
 }
 
 impl Line {
@@ -127,7 +137,11 @@ impl AccessList {
         if family != Family::of(selector.destination.start()) {
             return;
         }
-        let numbers = |range: AddressRange| number(range.start())..=number(range.end());
+        let between_members = selector.is_between_members();
+        let numbers = |range: AddressRange| match between_members {
+            true => 0..=u128::MAX,
+            false => number(range.start())..=number(range.end()),
+        };
         let all = |ports: &RangeInclusive<u16>| *ports == (0..=u16::MAX);
         let ports =
             (!all(&selector.source_ports) || !all(&selector.destination_ports)).then(|| {
@@ -143,6 +157,7 @@ impl AccessList {
             ports,
             group,
             action,
+            between_members,
         };
         match family {
             Family::V4 => self.v4.push(line),
@@ -159,19 +174,15 @@ impl AccessList {
 
     /// What the whole list says about an outgoing flow.
     pub fn lookup(&self, flow: &Flow) -> Verdict {
-        self.lines(flow.family)
-            .iter()
-            .find(|line| line.matches(flow))
-            .map_or(Verdict::NoRule, Line::verdict)
+        let lines = self.lines(flow.family).iter();
+        decide(lines.filter(|line| line.matches(flow)))
     }
 
     /// What one group's rules alone say: an incoming packet is judged by its sender's list, which
     /// has the group's rules but not our exclusions.
     pub fn lookup_in_group(&self, flow: &Flow, group: u16) -> Verdict {
-        self.lines(flow.family)
-            .iter()
-            .find(|line| line.group == Some(group) && line.matches(flow))
-            .map_or(Verdict::NoRule, Line::verdict)
+        let lines = self.lines(flow.family).iter();
+        decide(lines.filter(|line| line.group == Some(group) && line.matches(flow)))
     }
 
     /// Whether any rule of `group` to encrypt covers these addresses, ports left aside.
@@ -179,10 +190,34 @@ impl AccessList {
         self.lines(family).iter().any(|line| {
             line.group == Some(group)
                 && line.action != Action::Clear
+                && !line.between_members
                 && line.source.contains(&source)
                 && line.destination.contains(&destination)
         })
     }
+
+    /// Returns whether `group` has a rule between members.
+    pub fn has_member_rule(&self, family: Family, group: u16) -> bool {
+        let mut lines = self.lines(family).iter();
+        lines.any(|line| line.group == Some(group) && line.between_members)
+    }
+}
+
+/// Returns the verdict of the first matching line.
+///
+/// The packet path does not know the roster. So a rule between members gives way to the next rule with networks if that one
+/// encrypts too: the other end may be a gateway, which knows only that rule.
+fn decide<'a>(mut matching: impl Iterator<Item = &'a Line>) -> Verdict {
+    let Some(first) = matching.next() else {
+        return Verdict::NoRule;
+    };
+    if first.between_members
+        && let Some(next) = matching.find(|line| !line.between_members)
+        && next.action != Action::Clear
+    {
+        return next.verdict();
+    }
+    first.verdict()
 }
 
 /// Remembers what the list said about recent flows: the search costs the same for 1 rule or 1000.

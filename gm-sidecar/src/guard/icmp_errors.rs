@@ -10,6 +10,7 @@ use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{PlanEntry, TrafficPlan, Treatment};
 use gm_core::spd::Selector;
 
+use super::matches::ROSTER_MARK;
 use super::ruleset::{Way, in_order};
 
 /// Name of the chain that judges quoted packets.
@@ -81,11 +82,14 @@ fn quotes(selector: &Selector) -> String {
         Family::V6 => ("ipv6", V6),
     };
     let mut parts = vec![format!("meta nfproto {version}")];
+    // An error goes to the source of the packet that it quotes.
+    let between_members = selector.is_between_members();
+    parts.extend(between_members.then(|| format!("meta mark {ROSTER_MARK:#x}")));
     for (place, range) in [
         (places.source, &selector.source),
         (places.destination, &selector.destination),
     ] {
-        if !range.is_any() {
+        if !range.is_any() && !between_members {
             parts.push(format!(
                 "@th,{place},{} {:#x}-{:#x}",
                 places.address_bits,

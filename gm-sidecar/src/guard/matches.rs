@@ -6,6 +6,9 @@ use gm_core::ip::Family;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::spd::{AddressRange, Selector};
 
+/// The mark of packets to and from addresses on the roster. Only pods have a roster, and their own mark is the default one.
+pub(crate) const ROSTER_MARK: u32 = 0x4b;
+
 /// What fits every fragment but the first of a packet.
 pub(super) fn later_fragment(family: Family) -> &'static str {
     match family {
@@ -34,21 +37,23 @@ pub(super) fn has_ports(selector: &Selector) -> bool {
 }
 
 /// What `nft` calls the header of an IP version, and the version itself.
-pub(super) fn words(family: Family) -> (&'static str, &'static str) {
+pub(crate) fn words(family: Family) -> (&'static str, &'static str) {
     match family {
         Family::V4 => ("ip", "ipv4"),
         Family::V6 => ("ip6", "ipv6"),
     }
 }
 
-pub(super) fn selector_match(selector: &Selector) -> String {
+pub(crate) fn selector_match(selector: &Selector) -> String {
     let (protocol, family) = words(selector.family());
     let mut parts = vec![format!("meta nfproto {family}")];
+    let between_members = selector.is_between_members();
+    parts.extend(between_members.then(|| format!("meta mark {ROSTER_MARK:#x}")));
     for (field, range) in [
         ("saddr", &selector.source),
         ("daddr", &selector.destination),
     ] {
-        if !range.is_any() {
+        if !range.is_any() && !between_members {
             parts.push(format!("{protocol} {field} {}", range_text(range)));
         }
     }

@@ -23,7 +23,7 @@ use super::{
 const LAST: &str = "2147483646";
 
 /// What a link cannot work without: address resolution, router discovery, multicast listeners.
-const LINK_CONTROL: &str = "nd-router-solicit, nd-router-advert, nd-neighbor-solicit, \
+pub(crate) const LINK_CONTROL: &str = "nd-router-solicit, nd-router-advert, nd-neighbor-solicit, \
      nd-neighbor-advert, mld-listener-query, mld-listener-report, mld-listener-reduction, \
      mld2-listener-report";
 
@@ -305,7 +305,7 @@ fn unmatched(plan: &TrafficPlan) -> Vec<String> {
             continue;
         }
         for selector in [&entry.selector, &entry.selector.mirrored()] {
-            if selector.destination.is_any() {
+            if selector.destination.is_any() || selector.is_between_members() {
                 continue;
             }
             let known = sources

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP};
 use netlink_packet_netfilter::conntrack::{
-    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Tuple,
+    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoTuple, Protocol, Status, Tuple,
 };
 use netlink_packet_netfilter::{NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily};
 
@@ -20,6 +20,8 @@ pub(crate) struct Packets {
     pub(crate) destination: Option<IpAddr>,
     pub(crate) source_port: Option<u16>,
     pub(crate) destination_port: Option<u16>,
+    /// Whether the kernel has seen a packet of this direction. Set only for replies.
+    pub(crate) seen: bool,
 }
 
 impl Packets {
@@ -56,7 +58,7 @@ pub(crate) fn forget(is_stale: impl Fn(&Packets, &Packets) -> bool) -> io::Resul
         if let Some((original, reply)) = directions(message)
             && let sent = Packets::read(&original)
             && let Some(source) = sent.source
-            && is_stale(&sent, &Packets::read(&reply))
+            && is_stale(&sent, &reply)
         {
             stale.push((source, original));
         }
@@ -79,17 +81,18 @@ pub(crate) fn forget(is_stale: impl Fn(&Packets, &Packets) -> bool) -> io::Resul
 }
 
 /// What the client of a connection sends and what is answered, as the kernel wrote them.
-fn directions(message: NetfilterMessage) -> Option<(Vec<Tuple>, Vec<Tuple>)> {
+fn directions(message: NetfilterMessage) -> Option<(Vec<Tuple>, Packets)> {
     let NetfilterMessageInner::Conntrack(ConntrackMessage::New(attributes)) = message.inner else {
         return None;
     };
-    let (mut original, mut reply) = (None, None);
+    let (mut original, mut reply, mut seen) = (None, None, false);
     for attribute in attributes {
         match attribute {
             ConntrackAttribute::CtaTupleOrig(tuples) => original = Some(tuples),
-            ConntrackAttribute::CtaTupleReply(tuples) => reply = Some(tuples),
+            ConntrackAttribute::CtaTupleReply(tuples) => reply = Some(Packets::read(&tuples)),
+            ConntrackAttribute::CtaStatus(status) => seen = status.contains(Status::SeenReply),
             _ => {}
         }
     }
-    original.zip(reply)
+    Some((original?, Packets { seen, ..reply? }))
 }

@@ -17,7 +17,7 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::ways::Ways;
 use super::{closed, forwarded_registrations, transit};
-use crate::guard::{fragment_mark, fragments_are_marked, translated_mark};
+use crate::guard::{ROSTER_MARK, fragment_mark, fragments_are_marked, translated_mark};
 
 pub(super) const MAIN_TABLE: u32 = 254;
 pub(super) const LOCAL_TABLE: u32 = 255;
@@ -67,6 +67,16 @@ pub(super) enum RouteKind {
     /// Refused, while no route leads into the TUN device. It stays when the device goes with its process, so that what is
     /// protected does not depend on firewall rules alone.
     Refused,
+    /// Where a route of the main table leads.
+    Via(NextHop),
+}
+
+/// The parts of a route that say how a packet leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct NextHop {
+    pub(super) device: u32,
+    pub(super) gateway: Option<IpAddr>,
+    pub(super) mtu: Option<u32>,
 }
 
 /// What the kernel told about the host.
@@ -86,6 +96,8 @@ pub(super) struct Host {
     pub(super) has_later_rules: bool,
     /// What lies behind protected interfaces, and what elsewhere.
     pub(super) ways: Ways,
+    /// The routes of the main table. Read only for a plan with a rule between members: a gateway may have very many.
+    pub(super) main_routes: Vec<Route>,
 }
 
 /// Names and numbers of our objects.
@@ -120,6 +132,14 @@ impl Names {
     /// The table for encrypted packets that come by.
     pub(super) fn transit_table(&self) -> u32 {
         self.table.saturating_add(1)
+    }
+
+    /// The table with a copy of the main table, for our own packets.
+    ///
+    /// A socket that sends to a member on the roster uses a route of the main table, and stores the TUN device's smaller MTU on it.
+    /// Encrypted packets must not share that route, or the two MTUs would shrink each other.
+    fn own_table(&self) -> u32 {
+        self.table.saturating_sub(1)
     }
 }
 
@@ -177,9 +197,14 @@ impl RoutingPlan {
         transit::add_routes(&mut wanted, plan, names, host);
         for (protect, selector) in plan.outbound() {
             if protect && !sources(selector, host, false).is_empty() {
-                wanted.add_tunnel_routes(selector, names, host);
+                wanted.add_tunnel_routes(&routed(selector), names, host);
             }
         }
+        let table = names.own_table();
+        let copies = host.main_routes.iter().cloned();
+        wanted
+            .routes
+            .extend(copies.map(|route| Route { table, ..route }));
         closed::add_routes(&mut wanted, plan, names, host);
         // Of several entries for a destination the first one counts.
         let mut known = HashSet::new();
@@ -225,7 +250,14 @@ fn list(
     family: Family,
     exactly: bool,
 ) -> Vec<Rule> {
-    let mut rules = vec![
+    let mut rules = Vec::new();
+    if !host.main_routes.is_empty() {
+        rules.push(Rule {
+            mark: Some(names.mark),
+            ..Rule::new(family, names.own_table())
+        });
+    }
+    rules.extend([
         // Our own encrypted packets, and packets that left the device, go the ordinary way.
         Rule {
             mark: Some(names.mark),
@@ -235,7 +267,7 @@ fn list(
             input_interface: Some(names.tun.clone()),
             ..Rule::new(family, MAIN_TABLE)
         },
-    ];
+    ]);
     // Packets in transit are taken in, and these are for a key server behind this host.
     let registrations = forwarded_registrations::rules(plan, names, host);
     rules.extend(
@@ -270,6 +302,16 @@ fn list(
     rules
 }
 
+/// Returns the selector whose addresses the routing rules compare. For a rule between members they compare a mark instead.
+fn routed(selector: &Selector) -> Selector {
+    let mut routed = selector.clone();
+    if selector.is_between_members() {
+        let all = selector.family().addresses();
+        (routed.source, routed.destination) = (all, all);
+    }
+    routed
+}
+
 /// The rules of one entry, for packets from these networks.
 pub(super) fn entry_rules(selector: &Selector, table: u32, sources: &[Option<IpNet>]) -> Vec<Rule> {
     let has_ports = selector
@@ -280,8 +322,9 @@ pub(super) fn entry_rules(selector: &Selector, table: u32, sources: &[Option<IpN
         (has_ports && *range != ANY_PORT).then(|| ((*range.start()).max(1), (*range.end()).max(1)))
     };
     let mut rules = Vec::new();
-    for destination in selector.destination.networks() {
+    for destination in routed(selector).destination.networks() {
         rules.extend(sources.iter().map(|source| Rule {
+            mark: selector.is_between_members().then_some(ROSTER_MARK),
             source: *source,
             destination: (destination.prefix_len() != 0).then_some(destination),
             protocol: selector.protocol,
@@ -301,7 +344,7 @@ pub(super) fn entry_rules(selector: &Selector, table: u32, sources: &[Option<IpN
 pub(super) fn sources(selector: &Selector, host: &Host, exactly: bool) -> Vec<Option<IpNet>> {
     let is_inside = |address: &IpAddr| selector.source.contains(*address);
     let ours = host.addresses.iter().any(is_inside);
-    if selector.source.is_any() || (ours && !exactly) {
+    if routed(selector).source.is_any() || (ours && !exactly) {
         return vec![None];
     }
     if !ours
@@ -324,7 +367,7 @@ fn sources_differ(plan: &TrafficPlan, host: &Host, family: Family) -> bool {
                 && !selector.source.contains(*address)
         };
         selector.family() == family
-            && !selector.source.is_any()
+            && !routed(selector).source.is_any()
             && sources(selector, host, false) == [None]
             && (host.forwards.contains(&family) || own().any(outside))
     })

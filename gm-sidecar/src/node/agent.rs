@@ -3,6 +3,7 @@
 use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -17,9 +18,11 @@ use super::chain::Chain;
 use super::member::{self, KEYS};
 use super::members::Members;
 use super::{
-    Answer, DIRECTORY, Request, Sandbox, ask, changes, is_id, member_directories, removal, socket,
+    Answer, DIRECTORY, Request, Sandbox, ask, changes, feed, is_id, member_directories, removal,
+    socket,
 };
 use crate::cli::NodeAgentArguments;
+use crate::pod::feed::agent_socket;
 
 /// Longest request.
 const LONGEST: u64 = 64 << 10;
@@ -125,6 +128,15 @@ impl Agent {
         agent.beside(move |agent| {
             for stream in listener.incoming().flatten() {
                 agent.beside(|agent| agent.answer(stream));
+            }
+        });
+        let _ = fs::remove_file(agent_socket());
+        let feeds = UnixListener::bind(agent_socket())?;
+        fs::set_permissions(agent_socket(), fs::Permissions::from_mode(0o600))?;
+        std::thread::spawn(move || {
+            if let Err(error) = feed::serve(feeds) {
+                tracing::error!(%error, "cannot relay the operator's feed; restarting");
+                let _ = kill(Pid::this(), Signal::SIGTERM);
             }
         });
         let chain = chain.clone();

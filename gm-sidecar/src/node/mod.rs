@@ -11,6 +11,7 @@
 pub mod agent;
 mod chain;
 mod changes;
+mod feed;
 pub mod inside;
 mod member;
 mod members;

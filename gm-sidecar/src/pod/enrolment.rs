@@ -12,6 +12,7 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
+use super::feed::Subscriptions;
 use super::operator::Operator;
 use super::{PodError, Surroundings, state, trust};
 use crate::config::Config;
@@ -20,6 +21,7 @@ use crate::credentials;
 use crate::metrics::LatestReport;
 use crate::renewal::Renewal;
 use crate::runner::Update;
+use crate::tables::Tables;
 
 /// Pause after the first failure, and the longest.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
@@ -32,6 +34,8 @@ const LEAST_PERIOD: Duration = Duration::from_secs(1);
 const WAIT: Duration = Duration::from_secs(60);
 /// How old a certificate must be before a refusal makes us ask for another one.
 const REFUSED_AGE: Duration = Duration::from_secs(60);
+/// How long a configuration waits for the feeds of its groups. It exceeds the time that the operator needs for a new leader.
+const FEED_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why there is no configuration this time. It is only told, and another attempt follows.
 type Problem = Box<dyn std::error::Error + Send + Sync>;
@@ -40,6 +44,7 @@ type Problem = Box<dyn std::error::Error + Send + Sync>;
 pub(super) struct Enrolment {
     surroundings: Surroundings,
     operator: Operator,
+    subscriptions: Subscriptions,
     latest: LatestReport,
     key: KeyPair,
     request: String,
@@ -57,6 +62,7 @@ impl Enrolment {
     pub(super) fn new(
         surroundings: Surroundings,
         operator: Operator,
+        tables: Tables,
         latest: LatestReport,
     ) -> Result<Self, PodError> {
         let failed = |error: rcgen::Error| PodError::Request(error.to_string());
@@ -69,6 +75,7 @@ impl Enrolment {
             .and_then(|request| request.pem())
             .map_err(failed)?;
         Ok(Self {
+            subscriptions: Subscriptions::new(tables, surroundings.on_node.clone()),
             surroundings,
             operator,
             latest,
@@ -92,7 +99,8 @@ impl Enrolment {
         let mut said = String::new();
         loop {
             let problem = match self.enrol().await {
-                Ok(update) => return Ok(update),
+                Ok(update) if self.wait_for_feeds().await => return Ok(update),
+                Ok(_) => "the operator has not sent the roster and the Services".to_owned(),
                 Err(problem) => problem.to_string(),
             };
             if problem != said {
@@ -102,6 +110,14 @@ impl Enrolment {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(LONGEST_FIRST_PAUSE);
         }
+    }
+
+    /// Returns whether every group has sent its roster and Services in time.
+    async fn wait_for_feeds(&self) -> bool {
+        let synchronized = self.subscriptions.synchronized();
+        tokio::time::timeout(FEED_TIMEOUT, synchronized)
+            .await
+            .is_ok()
     }
 
     async fn enrol(&mut self) -> Result<Update, Problem> {
@@ -143,6 +159,8 @@ impl Enrolment {
         let files = Renewal::new(&config);
         let settings = credentials::group_settings(&config)?;
         self.files = Some(files);
+        self.subscriptions
+            .update(answer.feed.as_ref(), &self.operator);
         self.revision.clone_from(&answer.revision);
         let made_anew = self.made_anew(answer);
         // Operators before the origins tell none.
@@ -193,10 +211,11 @@ impl Enrolment {
                     None
                 }
             };
-            if let Some(update) = news.or_else(|| self.replaced())
-                && updates.send(update).await.is_err()
-            {
-                return;
+            if let Some(update) = news.or_else(|| self.replaced()) {
+                self.wait_for_feeds().await;
+                if updates.send(update).await.is_err() {
+                    return;
+                }
             }
             tokio::time::sleep_until((now + LEAST_PERIOD).into()).await;
         }

@@ -5,6 +5,7 @@
 //! renews its certificates in time. When the operator is away it goes on with what it has.
 
 mod enrolment;
+pub(crate) mod feed;
 pub(crate) mod operator;
 pub mod probe;
 #[cfg(test)]
@@ -28,7 +29,8 @@ use crate::control::client;
 use crate::guard::{Guard, GuardError, raw_sockets};
 use crate::metrics::LatestReport;
 use crate::network::remove_left_behind;
-use crate::runner::{self, Feed, Handover, RunError, RunOptions};
+use crate::runner::{self, Handover, Inputs, RunError, RunOptions};
+use crate::tables::Tables;
 use enrolment::Enrolment;
 use operator::Operator;
 pub use trust::Trust;
@@ -194,7 +196,13 @@ pub async fn run(
     let operator = Operator::new(&surroundings.enrolment, guard.mark, trust).on_node(on_node);
     let mut place = operator.place();
     let latest = LatestReport::default();
-    let mut enrolment = Enrolment::new(surroundings.clone(), operator, latest.clone())?;
+    let tables = Tables::new(format!("{}/{}", surroundings.namespace, surroundings.name));
+    let mut enrolment = Enrolment::new(
+        surroundings.clone(),
+        operator,
+        tables.clone(),
+        latest.clone(),
+    )?;
     let first = {
         let mut first = std::pin::pin!(enrolment.first());
         loop {
@@ -215,16 +223,19 @@ pub async fn run(
         Some(_) => succession::arrange(&surroundings, &first.config, trigger.clone())?,
         None => RunOptions::default(),
     };
-    let (updates, feed) = tokio::sync::mpsc::channel(1);
-    let follower = tokio::spawn(enrolment.follow(updates));
-    let feed = Feed {
-        updates: feed,
+    let (sender, updates) = tokio::sync::mpsc::channel(1);
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(enrolment.follow(sender));
+    tasks.spawn(tables.clone().run_timers());
+    let inputs = Inputs {
+        updates,
         latest,
         operator: Some(place),
+        tables,
     };
     let guarded = (guard, plan);
-    let result = runner::run(first.config, guarded, options, feed, trigger, shutdown).await;
-    follower.abort();
+    let result = runner::run(first.config, guarded, options, inputs, trigger, shutdown).await;
+    tasks.shutdown().await;
     Ok(result?)
 }
 

@@ -5,17 +5,19 @@ use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crds::enrolment::{ENFORCES_NETWORK_POLICIES, NEXT_HOPS, Refusal};
+use crds::feed;
 use crds::node_member::{FOR_POD, POD_ADDRESSES};
 use crds::pod as place;
-use http::{Method, Request, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Bytes;
+use hyper::body::{Bytes, Incoming};
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
-use runtime::pem;
+use runtime::{lock, pem};
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use serde::Serialize;
@@ -36,12 +38,15 @@ const CONNECT: Duration = Duration::from_secs(5);
 const ANSWER: Duration = Duration::from_secs(15);
 /// Largest answer.
 const LARGEST: usize = 4 << 20;
+/// How many connections a subscriber opens in a row to reach the leader, which is one of the replicas behind the address.
+const LEADER_ATTEMPTS: usize = 12;
 
 /// The endpoint. Its files are read for every request: the kubelet renews the token, the operator its authority.
+#[derive(Clone)]
 pub(crate) struct Operator {
     directory: PathBuf,
     mark: u32,
-    trust: Trust,
+    trust: Arc<Mutex<Trust>>,
     /// For which pod the agent of its node asks.
     on_node: Option<OnNode>,
     /// Where it was looked for last.
@@ -70,7 +75,7 @@ impl Operator {
         Self {
             directory: directory.to_owned(),
             mark,
-            trust,
+            trust: Arc::new(Mutex::new(trust)),
             on_node: None,
             place: watch::Sender::default(),
         }
@@ -82,8 +87,8 @@ impl Operator {
     }
 
     /// Takes over which authorities the endpoint says it has. Says whether that is news.
-    pub(super) fn follow(&mut self, authorities: &[String]) -> bool {
-        self.trust.follow(authorities)
+    pub(super) fn follow(&self, authorities: &[String]) -> bool {
+        lock(&self.trust).follow(authorities)
     }
 
     /// Where the endpoint was looked for last; nothing before the first request. It changes when the operator is installed
@@ -100,18 +105,66 @@ impl Operator {
         body: &impl Serialize,
         wait: Duration,
     ) -> Result<Option<A>, Unanswered> {
-        let exchange = self.exchange(path, body);
-        tokio::time::timeout(wait.saturating_add(ANSWER), exchange)
-            .await
-            .map_err(|_| failed("no answer in time"))?
+        let exchange = async {
+            let body = serde_json::to_vec(body).map_err(failed)?;
+            let next_hops = network::next_hops().await.unwrap_or_else(|error| {
+                tracing::debug!(%error, "cannot read the pod's default gateways for the operator");
+                Vec::new()
+            });
+            let next_hops: Vec<String> = next_hops.iter().map(ToString::to_string).collect();
+            let mut request = Request::builder()
+                .uri(path)
+                .header(header::CONTENT_TYPE, "application/json")
+                .header(header::CONNECTION, "close")
+                .header(NEXT_HOPS, next_hops.join(","))
+                .header(ENFORCES_NETWORK_POLICIES, "true")
+                .header(feed::PROTOCOL, "true");
+            if let Some(on_node) = &self.on_node {
+                request = request
+                    .header(FOR_POD, on_node.pod.to_string())
+                    .header(POD_ADDRESSES, &on_node.addresses);
+            }
+            let response = self.send(request, body).await?;
+            understood(response.status(), &read_body(response).await?)
+        };
+        timeout(wait.saturating_add(ANSWER), exchange).await
     }
 
-    async fn exchange<A: DeserializeOwned>(
+    /// Opens the feed of a group.
+    pub(crate) async fn subscribe(&self, group: &str) -> Result<TokioIo<Upgraded>, Unanswered> {
+        let subscribe = async {
+            for _ in 0..LEADER_ATTEMPTS {
+                let request = Request::builder()
+                    .uri(feed::PATH)
+                    .header(header::CONNECTION, "upgrade")
+                    .header(header::UPGRADE, feed::PROTOCOL)
+                    .header(feed::GROUP_HEADER, group);
+                let response = self.send(request, Vec::new()).await?;
+                let status = response.status();
+                if status == StatusCode::SWITCHING_PROTOCOLS {
+                    let upgraded = hyper::upgrade::on(response).await;
+                    return upgraded.map(TokioIo::new).map_err(failed);
+                }
+                let body = read_body(response).await?;
+                let refusal = serde_json::from_slice::<Refusal>(&body);
+                // A replica of an earlier release does not know the route.
+                if status != StatusCode::NOT_FOUND
+                    && !refusal.is_ok_and(|it| it.reason == feed::NOT_LEADER)
+                {
+                    understood::<()>(status, &body)?;
+                }
+            }
+            Err(failed("no replica that is the leader was reached"))
+        };
+        timeout(ANSWER, subscribe).await
+    }
+
+    /// Sends a request with our token on a new connection.
+    async fn send(
         &self,
-        path: &str,
-        body: &impl Serialize,
-    ) -> Result<Option<A>, Unanswered> {
-        let octets = serde_json::to_vec(body).map_err(failed)?;
+        request: http::request::Builder,
+        body: Vec<u8>,
+    ) -> Result<Response<Incoming>, Unanswered> {
         let token = Zeroizing::new(self.file(place::TOKEN_FILE)?);
         let stream = self.connect().await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
@@ -121,48 +174,15 @@ impl Operator {
         let mut authorization = header::HeaderValue::from_str(&authorization)
             .map_err(|_| failed("the token is no text"))?;
         authorization.set_sensitive(true);
-        let next_hops = network::next_hops().await.unwrap_or_else(|error| {
-            tracing::debug!(%error, "cannot read the pod's default gateways for the operator");
-            Vec::new()
-        });
-        let next_hops: Vec<String> = next_hops.iter().map(ToString::to_string).collect();
-        let mut request = Request::builder()
-            .method(Method::POST)
-            .uri(path)
-            .header(header::HOST, "enrolment")
-            .header(header::CONTENT_TYPE, "application/json")
-            .header(header::CONNECTION, "close")
-            .header(header::AUTHORIZATION, authorization)
-            .header(NEXT_HOPS, next_hops.join(","))
-            .header(ENFORCES_NETWORK_POLICIES, "true");
-        if let Some(on_node) = &self.on_node {
-            request = request
-                .header(FOR_POD, on_node.pod.to_string())
-                .header(POD_ADDRESSES, &on_node.addresses);
-        }
         let request = request
-            .body(Full::new(Bytes::from(octets)))
+            .method(Method::POST)
+            .header(header::HOST, "enrolment")
+            .header(header::AUTHORIZATION, authorization)
+            .body(Full::new(Bytes::from(body)))
             .map_err(failed)?;
-        let answer = async {
-            let response = sender.send_request(request).await.map_err(failed)?;
-            let status = response.status();
-            let body = Limited::new(response.into_body(), LARGEST)
-                .collect()
-                .await
-                .map_err(failed)?;
-            Ok((status, body.to_bytes()))
-        };
-        let driver = async {
-            // Its own error shows as an error of the request.
-            let _ = connection.await;
-            std::future::pending::<()>().await;
-        };
-        let (status, body) = tokio::select! {
-            biased;
-            answer = answer => answer?,
-            () = driver => return Err(failed("the connection ended")),
-        };
-        understood(status, &body)
+        // The task ends with the response, and its error shows as an error of the request.
+        tokio::spawn(connection.with_upgrades());
+        sender.send_request(request).await.map_err(failed)
     }
 
     async fn connect(&self) -> Result<tokio_rustls::client::TlsStream<TcpStream>, Unanswered> {
@@ -174,15 +194,15 @@ impl Operator {
             .map_err(|error| failed_at(place::ENDPOINT_FILE, &error))?;
         self.place
             .send_if_modified(|known| known.replace(endpoint) != Some(endpoint));
-        let name = match &self.trust.name {
+        let pinned = lock(&self.trust).clone();
+        let name = match &pinned.name {
             Some(name) => name.clone(),
             None => self.file(place::SERVER_NAME_FILE)?,
         };
         let name = ServerName::try_from(name.trim().to_owned())
             .map_err(|error| failed_at(place::SERVER_NAME_FILE, &error))?;
         let trust = self.file(place::TRUST_FILE)?;
-        let config =
-            tls(&trust, &self.trust).map_err(|error| failed_at(place::TRUST_FILE, &error))?;
+        let config = tls(&trust, &pinned).map_err(|error| failed_at(place::TRUST_FILE, &error))?;
         let connect = async {
             let stream = marked(endpoint, self.mark)?.connect(endpoint).await?;
             TlsConnector::from(config).connect(name, stream).await
@@ -200,6 +220,19 @@ impl Operator {
     }
 }
 
+async fn timeout<T>(
+    limit: Duration,
+    request: impl Future<Output = Result<T, Unanswered>>,
+) -> Result<T, Unanswered> {
+    let result = tokio::time::timeout(limit, request).await;
+    result.map_err(|_| failed("no answer in time"))?
+}
+
+async fn read_body(response: Response<Incoming>) -> Result<Bytes, Unanswered> {
+    let body = Limited::new(response.into_body(), LARGEST).collect().await;
+    Ok(body.map_err(failed)?.to_bytes())
+}
+
 /// A socket whose packets pass the firewall rules, by its mark.
 fn marked(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
     let socket = Socket::new(
@@ -212,6 +245,7 @@ fn marked(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
         socket.set_mark(mark)?;
     }
     socket.set_nonblocking(true)?;
+    socket.set_tcp_nodelay(true)?;
     Ok(TcpSocket::from_std_stream(socket.into()))
 }
 

@@ -1,28 +1,17 @@
 //! A new configuration while traffic flows.
 
 use crds::member_config::MemberConfig;
-use crds::services::Services;
 use runtime::clock;
 use runtime::entropy;
 
 use super::{Runner, Update};
 use crate::config::Config;
-use crate::{network_policies, services};
+use crate::network_policies;
 
-/// Name of the readiness blocker for translations of Services.
-const SERVICES: &str = "services";
 /// Name of the readiness blocker for NetworkPolicies.
 const NETWORK_POLICIES: &str = "network_policies";
 /// Name of the readiness blocker for interfaces that only a restart protects.
 const RESTART: &str = "restart";
-
-/// Tables in the kernel that do not match the configuration yet.
-#[derive(Default)]
-pub(super) struct Outdated {
-    /// The Services that the kernel still translates.
-    services: Option<Services>,
-    network_policies: bool,
-}
 
 impl Runner {
     /// Takes over what can change without a new start, and says what cannot.
@@ -45,10 +34,8 @@ impl Runner {
         }
         self.enforcement.set_ike_ports(self.ike.ports());
         self.enforcement.set_key_servers(&config.key_servers());
-        if config.services != self.config.services && self.outdated.services.is_none() {
-            self.outdated.services = Some(self.config.services.clone());
-        }
-        self.outdated.network_policies |= config.network_policies != self.config.network_policies;
+        let services_changed = config.services != self.config.services;
+        self.policies_outdated |= config.network_policies != self.config.network_policies;
         if config
             .interfaces
             .iter()
@@ -83,42 +70,29 @@ impl Runner {
             ?made_anew,
             "new configuration active"
         );
+        if services_changed {
+            self.tables.configure(&config);
+        }
         self.config = config;
         self.update_tables();
         self.join_rekey_groups();
     }
 
-    /// Installs the tables for Services and NetworkPolicies that are outdated, or that another program has removed.
+    /// Installs the tables that are outdated, or that another program has removed.
     pub(super) fn update_tables(&mut self) {
+        self.tables.verify();
         let MemberConfig {
             name,
             tun_device,
-            services,
             network_policies,
             ..
         } = &*self.config;
-        let outdated = &mut self.outdated;
-        if outdated.services.is_none() && !services.is_empty() && !services::is_installed(name) {
-            outdated.services = Some(services.clone());
-        }
-        if let Some(before) = &outdated.services {
-            match services::install(name, before, services) {
-                Ok(()) => {
-                    outdated.services = None;
-                    self.health.unblock(SERVICES);
-                }
-                Err(error) => {
-                    tracing::error!(%error, "cannot update the translation of Services; retrying");
-                    self.health.block(SERVICES, error.to_string());
-                }
-            }
-        }
-        outdated.network_policies |=
+        self.policies_outdated |=
             network_policies.is_some() && !network_policies::is_installed(name);
-        if outdated.network_policies {
+        if self.policies_outdated {
             match network_policies::install(name, tun_device, network_policies.as_ref()) {
                 Ok(()) => {
-                    outdated.network_policies = false;
+                    self.policies_outdated = false;
                     self.health.unblock(NETWORK_POLICIES);
                 }
                 Err(error) => {

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crds::pod::NO_TUN_DEVICE;
-use crds::services::Services;
 use gm_core::member::{GroupMember, TrafficPlan};
 use prometheus_client::registry::Registry;
 use runtime::clock;
@@ -18,14 +17,13 @@ use super::drops::Drops;
 use super::enforcement::Enforcement;
 use super::journal::Journal;
 use super::looking::KernelNews;
-use super::reconfiguring::Outdated;
-use super::{Feed, Handover, RunOptions, Runner};
+use super::{Handover, Inputs, RunOptions, Runner};
 use crate::config::{Config, ConfigError, FailureMode, Remains};
 use crate::datapath::{self, Files, Handle, StartError};
 use crate::guard::{Guard, GuardError, raw_sockets};
 use crate::ike::{IkeError, IkeSockets};
 use crate::network::{self, Network, NetworkError, check_interfaces, other_tunnels};
-use crate::{control, credentials, messages, metrics, network_policies, privileges, services};
+use crate::{control, credentials, messages, metrics, network_policies, privileges};
 
 /// Waiting commands of the control socket.
 const COMMANDS: usize = 16;
@@ -147,7 +145,7 @@ pub async fn run(
     config: Config,
     (guard, plan): (Guard, TrafficPlan),
     options: RunOptions,
-    feed: Feed,
+    inputs: Inputs,
     trigger: Trigger,
     shutdown: Shutdown,
 ) -> Result<Option<Handover>, RunError> {
@@ -159,12 +157,9 @@ pub async fn run(
     }
     let key_servers = config.key_servers();
     let mut ike = IkeSockets::bind(config.ike.port, config.network.mark, &key_servers)?;
-    if config.services.is_empty() {
-        // An earlier process may have left some that nobody wants any more.
-        services::remove(&config.name)?;
-    } else {
-        services::install(&config.name, &Services::default(), &config.services)?;
-    }
+    let health = Health::new();
+    health.block("keys", "not registered yet");
+    inputs.tables.start(&config, health.clone())?;
     let (device, policies) = (&config.tun_device, config.network_policies.as_ref());
     network_policies::install(&config.name, device, policies)?;
     let mut network =
@@ -191,9 +186,7 @@ pub async fn run(
     }
     let unknown_spis = data_path.unknown_spi_events();
 
-    let health = Health::new();
-    health.block("keys", "not registered yet");
-    let registry = Arc::new(metrics::registry(feed.latest.clone()));
+    let registry = Arc::new(metrics::registry(inputs.latest.clone()));
     let (commands, queue) = mpsc::channel(COMMANDS);
     let endpoint = control::serve(
         control,
@@ -218,7 +211,8 @@ pub async fn run(
         config.failure_mode,
         config.clear_before_registration(),
         now,
-    );
+    )
+    .with_roster(inputs.operator.is_some());
     let interfaces = network.interface_indices().await?;
     let without_multicast = network.without_multicast().await?;
     let news = KernelNews::listen(&guard.member);
@@ -232,16 +226,17 @@ pub async fn run(
         ike,
         network,
         enforcement,
-        outdated: Outdated::default(),
+        tables: inputs.tables,
+        policies_outdated: false,
         news,
-        operator: feed.operator,
+        operator: inputs.operator,
         data_path,
         journal: Journal::default(),
         without_multicast,
         ticks_to_leave: 0,
         enforce_at: None,
         health,
-        latest: feed.latest,
+        latest: inputs.latest,
         started: now,
         drops: Drops::default(),
     };
@@ -251,7 +246,7 @@ pub async fn run(
         runner.succeed(predecessor).await;
     }
     runner
-        .serve(unknown_spis, queue, feed.updates, shutdown)
+        .serve(unknown_spis, queue, inputs.updates, shutdown)
         .await?;
     match options.successor.and_then(|mut it| it.try_recv().ok()) {
         Some(successor) => Ok(Some(Handover {

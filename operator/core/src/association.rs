@@ -23,6 +23,8 @@ pub enum Outcome<'a> {
         warnings: Vec<String>,
     },
     Rejected(&'a Rejection),
+    /// It has a rule between members, which the members that the message names would ignore.
+    MembersTooOld(String),
     /// Its group as a whole is not served.
     GroupNotServed(&'a Rejection),
 }
@@ -61,6 +63,16 @@ pub fn status(
         }
         Outcome::Rejected(rejection) => {
             refuse(&mut findings, rejection, rejection.message.clone());
+        }
+        Outcome::MembersTooOld(message) => {
+            for condition in [READY, ACCEPTED] {
+                findings.push(Finding::new(
+                    condition,
+                    false,
+                    "SidecarTooOld",
+                    message.clone(),
+                ));
+            }
         }
         Outcome::GroupNotServed(rejection) => {
             let group = &association.spec.group_ref.name;

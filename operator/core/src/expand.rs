@@ -1,7 +1,7 @@
 //! One rule of a resource as the rules of a policy: the rule itself, and the one for the way back.
 
-use crds::policy::Rule;
-use crds::v1alpha1::{Mirror, TrafficRule};
+use crds::policy::{MEMBERS, Rule};
+use crds::v1alpha1::{Between, Mirror, Protocol, TrafficRule};
 use ipnet::IpNet;
 
 use crate::flow::{self, ValueError};
@@ -9,15 +9,38 @@ use crate::flow::{self, ValueError};
 /// What the name of a rule for the way back ends with. No name a user may write has a dot.
 const MIRROR_SUFFIX: &str = ".mirror";
 
-/// The rule, and the rule for the way back where it needs one.
+/// Returns the rule, and the rule for the way back where it needs one. A rule between members becomes one for each IP version.
 /// Errors: The field at fault, and what is wrong; only for objects that never passed admission.
 pub fn both_ways(rule: &TrafficRule) -> Result<Vec<Rule>, (&'static str, ValueError)> {
+    let Some(Between::Members) = rule.between else {
+        let source = flow::prefix(&rule.source).map_err(|error| ("source", error))?;
+        let destination =
+            flow::prefix(&rule.destination).map_err(|error| ("destination", error))?;
+        return mirrored(rule, rule.name.clone(), source, destination);
+    };
+    let [v4, v6] = MEMBERS;
+    let mut rules = Vec::new();
+    if rule.protocol != Protocol::IcmpV6 {
+        rules.extend(mirrored(rule, rule.name.clone(), v4, v4)?);
+    }
+    if rule.protocol != Protocol::Icmp {
+        rules.extend(mirrored(rule, format!("{}.ipv6", rule.name), v6, v6)?);
+    }
+    Ok(rules)
+}
+
+fn mirrored(
+    rule: &TrafficRule,
+    name: String,
+    source: IpNet,
+    destination: IpNet,
+) -> Result<Vec<Rule>, (&'static str, ValueError)> {
     let there = Rule {
-        name: rule.name.clone(),
+        name,
         action: rule.action,
         protocol: flow::protocol_number(rule.protocol, rule.protocol_number),
-        source: flow::prefix(&rule.source).map_err(|error| ("source", error))?,
-        destination: flow::prefix(&rule.destination).map_err(|error| ("destination", error))?,
+        source,
+        destination,
         source_ports: flow::ports(&rule.source_ports).map_err(|error| ("sourcePorts", error))?,
         destination_ports: flow::ports(&rule.destination_ports)
             .map_err(|error| ("destinationPorts", error))?,

@@ -11,6 +11,7 @@ pub mod conditions;
 pub mod events;
 pub mod expand;
 pub mod explain;
+pub mod feed;
 pub mod fingerprint;
 pub mod flow;
 pub mod group;

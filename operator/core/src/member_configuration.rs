@@ -177,6 +177,7 @@ pub fn configuration(
         ),
         configuration: document,
         origins,
+        feed: None,
     })
 }
 

@@ -164,13 +164,21 @@ pub const RULES: &[Rule] = &[
         reason: "knows which namespaces want injection, from their labels",
     },
     Rule {
+        scope: Scope::AllNamespaces,
+        group: "networking.k8s.io",
+        resources: &["servicecidrs"],
+        names: &[],
+        verbs: &["list"],
+        reason: "tells members the networks of cluster IPs, so that they hold back packets to Services that they do not know yet",
+    },
+    Rule {
         // Members in a few namespaces are probed as well.
         scope: Scope::Cluster,
         group: "",
         resources: &["nodes"],
         names: &[],
         verbs: &["list", "watch"],
-        reason: "tells members the addresses from which their own node probes them",
+        reason: "tells members the addresses of node ports, and those from which their own node probes them",
     },
     Rule {
         scope: Scope::Cluster,

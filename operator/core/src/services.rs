@@ -1,12 +1,15 @@
 //! Which Services members translate themselves, and where to.
 //!
-//! [`candidates`] looks at a namespace once, for all of its pods; [`for_place`] picks what matters to one pod.
+//! [`candidates`] looks at a namespace once, for all of its pods. [`feed_services`] prepares them for the feed, and [`for_place`]
+//! for one member of an earlier release.
 
+mod ports;
 mod rules;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
+use crds::feed;
 use crds::services::{
     Endpoint, EndpointState, Service as Translated, ServicePort, ServiceProtocol, Services,
 };
@@ -18,6 +21,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint as SliceEndpoint, EndpointSlice};
 use crate::labels;
 use crate::lists::distinct;
 
+pub use ports::{FeedService, feed_services};
 pub use rules::{ALL_NETWORKS, left_to_node, ruled_networks};
 
 /// The label by which an EndpointSlice names its Service (Kubernetes, EndpointSlices).
@@ -71,15 +75,8 @@ struct CandidatePort {
     protocol: ServiceProtocol,
     port: u16,
     node_port: Option<u16>,
-    endpoints: Vec<CandidateEndpoint>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct CandidateEndpoint {
-    endpoint: Endpoint,
-    node: Option<String>,
-    zones: BTreeSet<String>,
-    nodes: BTreeSet<String>,
+    /// Has no frontends.
+    served_by: feed::Port,
 }
 
 /// The Services of one namespace that members translate. A Service counts when
@@ -102,12 +99,7 @@ pub fn candidates(
         .iter()
         .flat_map(|pod| pod.addresses.iter().copied())
         .collect();
-    let mut by_service: BTreeMap<&str, Vec<&EndpointSlice>> = BTreeMap::new();
-    for slice in slices {
-        if let Some(name) = labels::get(&slice.metadata, SERVICE_NAME) {
-            by_service.entry(name).or_default().push(slice);
-        }
-    }
+    let by_service = by_service(slices);
     let mut found: Vec<Candidate> = services
         .iter()
         .filter_map(|service| {
@@ -127,6 +119,16 @@ pub fn candidates(
         .collect();
     found.sort_by(|one, other| one.name.cmp(&other.name));
     found
+}
+
+fn by_service<'a>(slices: &[&'a EndpointSlice]) -> BTreeMap<&'a str, Vec<&'a EndpointSlice>> {
+    let mut by_service: BTreeMap<&str, Vec<&EndpointSlice>> = BTreeMap::new();
+    for slice in slices {
+        if let Some(name) = labels::get(&slice.metadata, SERVICE_NAME) {
+            by_service.entry(name).or_default().push(slice);
+        }
+    }
+    by_service
 }
 
 fn endpoint_addresses(slices: &[&EndpointSlice]) -> Vec<IpAddr> {
@@ -203,10 +205,6 @@ fn addresses(service: &Service) -> Vec<IpAddr> {
     let Some(spec) = &service.spec else {
         return Vec::new();
     };
-    let cluster: Vec<&String> = match &spec.cluster_ips {
-        Some(addresses) => addresses.iter().collect(),
-        None => spec.cluster_ip.iter().collect(),
-    };
     let balancer = service
         .status
         .iter()
@@ -216,14 +214,28 @@ fn addresses(service: &Service) -> Vec<IpAddr> {
         .filter(|ingress| ingress.ip_mode.as_deref() != Some("Proxy"))
         .filter_map(|ingress| ingress.ip.as_ref());
     let external = spec.external_ips.iter().flatten();
-    let all = cluster.into_iter().chain(external).chain(balancer);
-    distinct(all.filter_map(|address| address.parse().ok()))
+    let others = external
+        .chain(balancer)
+        .filter_map(|address| address.parse().ok());
+    distinct(cluster_addresses(service).into_iter().chain(others))
+}
+
+/// Returns the cluster IPs of a Service.
+pub fn cluster_addresses(service: &Service) -> Vec<IpAddr> {
+    let all = service
+        .spec
+        .iter()
+        .flat_map(|spec| match &spec.cluster_ips {
+            Some(addresses) => addresses.as_slice(),
+            None => spec.cluster_ip.as_slice(),
+        });
+    all.filter_map(|address| address.parse().ok()).collect()
 }
 
 fn candidate_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePort> {
     let protocol = protocol(port.protocol.as_deref())?;
     let name = port.name.as_deref().unwrap_or_default();
-    let mut endpoints: Vec<CandidateEndpoint> = Vec::new();
+    let mut endpoints: Vec<feed::Endpoint> = Vec::new();
     for slice in slices {
         let target = slice.ports.iter().flatten().find(|target| {
             target.name.as_deref().unwrap_or_default() == name
@@ -236,17 +248,20 @@ fn candidate_port(port: &Port, slices: &[&EndpointSlice]) -> Option<CandidatePor
         endpoints.extend(here.flat_map(|endpoint| candidate_endpoints(endpoint, target)));
     }
     // An endpoint that two slices name for a moment counts once, and as ready if one of them says so.
-    endpoints.sort_by_key(|endpoint| endpoint.endpoint);
-    endpoints.dedup_by_key(|endpoint| (endpoint.endpoint.address, endpoint.endpoint.port));
+    endpoints.sort();
+    endpoints.dedup_by_key(|endpoint| endpoint.address);
     Some(CandidatePort {
         protocol,
         port: port_number(port.port)?,
         node_port: port.node_port.and_then(port_number),
-        endpoints,
+        served_by: feed::Port {
+            frontends: BTreeSet::new(),
+            endpoints: endpoints.into_iter().collect(),
+        },
     })
 }
 
-fn candidate_endpoints(endpoint: &SliceEndpoint, port: u16) -> Vec<CandidateEndpoint> {
+fn candidate_endpoints(endpoint: &SliceEndpoint, port: u16) -> Vec<feed::Endpoint> {
     let conditions = endpoint.conditions.clone().unwrap_or_default();
     // What is not said is true (Kubernetes, EndpointSlice API); `serving` is what `ready` is.
     let ready = conditions.ready.unwrap_or(true);
@@ -260,22 +275,21 @@ fn candidate_endpoints(endpoint: &SliceEndpoint, port: u16) -> Vec<CandidateEndp
     };
     let hints = endpoint.hints.clone().unwrap_or_default();
     let zones = hints.for_zones.into_iter().flatten();
-    let zones: BTreeSet<String> = zones.map(|zone| zone.name).collect();
     let nodes = hints.for_nodes.into_iter().flatten();
-    let nodes: BTreeSet<String> = nodes.map(|node| node.name).collect();
+    let hints = feed::Hints {
+        zones: zones.map(|zone| zone.name).collect(),
+        nodes: nodes.map(|node| node.name).collect(),
+    };
+    let hints = (hints != feed::Hints::default()).then(|| Box::new(hints));
     endpoint
         .addresses
         .iter()
         .filter_map(|address| address.parse().ok())
-        .map(|address| CandidateEndpoint {
-            endpoint: Endpoint {
-                address,
-                port,
-                state,
-            },
-            node: endpoint.node_name.clone(),
-            zones: zones.clone(),
-            nodes: nodes.clone(),
+        .map(|address| feed::Endpoint {
+            address: SocketAddr::new(address, port),
+            state,
+            node: endpoint.node_name.as_deref().map(Box::from),
+            hints: hints.clone(),
         })
         .collect()
 }
@@ -330,27 +344,17 @@ pub fn for_place(candidates: &[Candidate], place: &Place, left_to_node: &[IpAddr
     }
 }
 
-/// The endpoints that a node of `place` would use: those of the node itself with `internalTrafficPolicy: Local`, else
-/// those that hints assign to the node or its zone, as long as every ready endpoint has hints and one of them fits.
+/// Returns the endpoints that kube-proxy would use at `place`.
 fn near(candidate: &Candidate, port: &CandidatePort, place: &Place) -> Vec<Endpoint> {
-    let here =
-        |endpoint: &&CandidateEndpoint| endpoint.node.as_deref() == Some(place.node.as_str());
-    let all = || port.endpoints.iter();
-    let ready = || all().filter(|endpoint| endpoint.endpoint.state == EndpointState::Ready);
-    let by_node = |endpoint: &&CandidateEndpoint| endpoint.nodes.contains(&place.node);
-    let by_zone = |endpoint: &&CandidateEndpoint| {
-        let zone = place.zone.as_ref();
-        zone.is_some_and(|zone| endpoint.zones.contains(zone))
-    };
-    let plain = |chosen: &CandidateEndpoint| chosen.endpoint;
-    if candidate.only_this_node {
-        return all().filter(here).map(plain).collect();
-    }
-    if ready().all(|endpoint| !endpoint.nodes.is_empty()) && ready().any(|one| by_node(&one)) {
-        return ready().filter(by_node).map(plain).collect();
-    }
-    if ready().all(|endpoint| !endpoint.zones.is_empty()) && ready().any(|one| by_zone(&one)) {
-        return ready().filter(by_zone).map(plain).collect();
-    }
-    all().map(plain).collect()
+    let (local, zone) = (candidate.only_this_node, place.zone.as_deref());
+    let near = port
+        .served_by
+        .endpoints_for(local, &place.node, zone)
+        .into_iter();
+    near.map(|endpoint| Endpoint {
+        address: endpoint.address.ip(),
+        port: endpoint.address.port(),
+        state: endpoint.state,
+    })
+    .collect()
 }

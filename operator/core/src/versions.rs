@@ -86,6 +86,23 @@ pub fn too_old<'a>(
     ))
 }
 
+/// The first version whose members have a roster.
+const ROSTER: Version = Version(0, 2, 0);
+
+/// Returns a message that names the members that would ignore a rule between members.
+pub fn without_roster<'a>(members: impl IntoIterator<Item = Told<'a>>) -> Option<String> {
+    let old = members.into_iter().filter(|it| {
+        it.version
+            .parse::<Version>()
+            .is_ok_and(|version| version < ROSTER)
+    });
+    let old = first_few(old.map(|it| format!("`{}` ({})", it.name, it.version)))?;
+    let Version(major, minor, patch) = ROSTER;
+    Some(format!(
+        "`between: Members` needs members of version {major}.{minor}.{patch}: {old}; restart them"
+    ))
+}
+
 /// What needs a member of some version. What a later version brings is added here.
 struct Floor {
     feature: &'static str,

@@ -69,7 +69,7 @@ fn exposure(rule: &Rule) -> Option<String> {
         .into_iter()
         .find(|network| !is_private(network))?;
     // The rule for the way back has the same ends.
-    (!rule.name.contains('.')).then(|| {
+    (!rule.name.contains('.') && !rule.is_between_members()).then(|| {
         format!(
             "rule `{}` covers public addresses (`{public}`): encrypted packets show the addresses of hosts, so send them \
              over a private network only",

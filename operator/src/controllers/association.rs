@@ -11,11 +11,14 @@ use operator_core::association::{self, Outcome};
 use super::worker::Worker;
 use crate::back_off::about;
 use crate::error::Error;
+use crate::group_pods;
 use crate::status::{self, now};
 
 /// How often it is looked whether the status is what it should be. It may have been left alone because the watch still
 /// showed an earlier one.
 const PERIOD: Duration = Duration::from_secs(300);
+/// How often an object that waits for pods to restart is checked.
+const RETRY: Duration = Duration::from_secs(5);
 
 pub(super) async fn reconcile(
     object: Arc<SecurityAssociation>,
@@ -37,7 +40,13 @@ pub(super) async fn reconcile(
         (_, Some(Ok(validated)), Some(Ok(policy))) => {
             let own = validated.warnings.iter().filter(|(of, _)| *of == name);
             let warnings = own.map(|(_, message)| message.clone()).collect();
-            Outcome::Accepted { policy, warnings }
+            let needs_roster = object.spec.rules.iter().any(|rule| rule.between.is_some());
+            let too_old =
+                needs_roster.then(|| group_pods::without_roster(context, validated.group));
+            match too_old.flatten() {
+                Some(message) => Outcome::MembersTooOld(message),
+                None => Outcome::Accepted { policy, warnings },
+            }
         }
         (_, Some(Ok(_)), Some(Err(error))) => {
             tracing::warn!(namespace = own, name, %error, "cannot build a policy");
@@ -55,5 +64,6 @@ pub(super) async fn reconcile(
         let notice = association::notice(before, &status);
         worker.emit(&*object, notice).await;
     }
-    Ok(Action::requeue(about(PERIOD)))
+    let waits = matches!(outcome, Outcome::MembersTooOld(_));
+    Ok(Action::requeue(about(if waits { RETRY } else { PERIOD })))
 }

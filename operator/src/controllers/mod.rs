@@ -41,6 +41,11 @@ pub struct Acting {
 }
 
 impl Acting {
+    /// Runs `task` for as long as this replica is the leader.
+    pub fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.triggers.spawn(task);
+    }
+
     /// Waits for the work under way, after the shutdown that was given to [`start`], and drops what does not end within
     /// `patience`. Where the objects of a namespace may not be listed, the wait for them never ends.
     pub async fn finish(mut self, patience: Duration) {

@@ -33,13 +33,22 @@ pub(super) struct Caller {
     pub(super) next_hops: Vec<IpAddr>,
     /// Whether its member knows what to do with NetworkPolicies.
     pub(super) enforces_network_policies: bool,
+    /// Whether its member gets Services from the feed.
+    pub(super) follows_feed: bool,
 }
 
 impl Caller {
     /// The pod whose token a request carries.
     pub(super) async fn of(enrolment: &Enrolment, headers: &HeaderMap) -> Result<Self, Refused> {
-        let context = &enrolment.context;
         let user = user(enrolment, headers).await?;
+        Self::of_user(&enrolment.context, user, headers).await
+    }
+
+    async fn of_user(
+        context: &Context,
+        user: UserInfo,
+        headers: &HeaderMap,
+    ) -> Result<Self, Refused> {
         let (key, pod) = match headers.get(FOR_POD) {
             Some(named) => on_node(context, &user, named, headers).await?,
             None => {
@@ -65,6 +74,7 @@ impl Caller {
             pod,
             next_hops,
             enforces_network_policies: headers.contains_key(ENFORCES_NETWORK_POLICIES),
+            follows_feed: headers.contains_key(crds::feed::PROTOCOL),
         })
     }
 
@@ -84,6 +94,23 @@ async fn user(enrolment: &Enrolment, headers: &HeaderMap) -> Result<UserInfo, Re
         .and_then(|value| value.strip_prefix("Bearer "))
         .ok_or_else(|| rejected("the request has no `Authorization: Bearer TOKEN`"))?;
     review(&enrolment.context.client, &enrolment.judgements, token).await
+}
+
+/// A caller that may be a node agent asking for itself.
+pub(super) enum Peer {
+    /// The agent of the node with this name.
+    Agent(String),
+    Sidecar(Caller),
+}
+
+pub(super) async fn peer(enrolment: &Enrolment, headers: &HeaderMap) -> Result<Peer, Refused> {
+    let (context, user) = (&enrolment.context, user(enrolment, headers).await?);
+    match node_of_agent(&user, &context.arguments.namespace) {
+        Some(node) => Ok(Peer::Agent(node)),
+        None => Caller::of_user(context, user, headers)
+            .await
+            .map(Peer::Sidecar),
+    }
 }
 
 /// The node whose agent asks.

@@ -14,7 +14,7 @@ use operator_core::node_context::{place, probe_sources};
 use operator_core::services::{Candidate, SERVICE_NAME};
 use operator_core::sharing::GroupKey;
 use runtime::lock;
-use tokio::sync::watch;
+use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
 use crate::api::Kind;
@@ -38,6 +38,8 @@ struct Known {
     /// Changes until now, anywhere.
     count: u64,
     namespaces: HashMap<String, Namespace>,
+    /// Passes every change on to the feed.
+    all: Option<broadcast::Sender<Option<String>>>,
 }
 
 struct Namespace {
@@ -86,6 +88,15 @@ impl Changes {
         lock(&self.known)
     }
 
+    /// Returns the namespace of every change from now on, or `None` for a change that concerns all.
+    pub(super) fn subscribe(&self) -> broadcast::Receiver<Option<String>> {
+        let mut known = self.known();
+        let all = known
+            .all
+            .get_or_insert_with(|| broadcast::Sender::new(4096));
+        all.subscribe()
+    }
+
     /// Listens to a namespace from now on.
     fn within(&self, namespace: &str) -> watch::Receiver<u64> {
         let mut known = self.known();
@@ -130,6 +141,10 @@ impl Changes {
     /// Something happened in a namespace, or something that concerns all. Where nobody waits nothing is kept.
     pub(super) fn touch(&self, namespace: Option<&str>) {
         let mut known = self.known();
+        if let Some(all) = &known.all {
+            // Only the leader listens.
+            let _ = all.send(namespace.map(str::to_owned));
+        }
         known.count = known.count.wrapping_add(1);
         let count = known.count;
         let awaited = |here: &Namespace| {

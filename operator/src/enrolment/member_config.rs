@@ -6,15 +6,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crds::enrolment::WatchAnswer;
+use crds::feed;
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, MulticastDelivery};
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
 use kube::runtime::reflector::Store;
 use operator_core::bypass_pods::written_out;
-use operator_core::group_member::pods::{
-    MemberPod as MemberState, addresses, concerned, has_member_on_node,
-};
+use operator_core::group_member::pods::{MemberPod as MemberState, addresses, has_member_on_node};
 use operator_core::injection::{Catalog, Joined, joined};
 use operator_core::key_server::{build, ownership};
 use operator_core::lists::distinct;
@@ -25,17 +24,18 @@ use operator_core::member_configuration::{
 use operator_core::node_context::{name_servers, place, probe_ports, probe_sources, service_ends};
 use operator_core::selection::PodLabels;
 use operator_core::services::{
-    ALL_NETWORKS, Candidate, MemberPod, Place, candidates, for_place, left_to_node, ruled_networks,
+    ALL_NETWORKS, Candidate, MemberPod, Place, candidates, cluster_addresses, for_place,
+    left_to_node, ruled_networks,
 };
 use operator_core::sharing::{GroupKey, requires_node};
-use operator_core::{labels, names};
+use operator_core::{fingerprint, labels, names};
 
 use super::caller::Caller;
 use super::changes::API_SERVER;
 use super::{Enrolment, Refused, network_policies};
 use crate::context::Context;
-use crate::sharing;
 use crate::stores::Stores;
+use crate::{group_pods, sharing};
 
 /// What a pod gets.
 #[derive(Debug)]
@@ -43,6 +43,8 @@ pub(super) struct PodMember {
     pub(super) configured: WatchAnswer,
     /// Its groups that authenticate by certificate.
     pub(super) by_certificate: Vec<GetVpnGroup>,
+    /// All of its groups.
+    pub(super) groups: Vec<feed::Group>,
 }
 
 /// The member of the caller's pod, whose member has the groups `held`, by number.
@@ -87,7 +89,7 @@ pub(super) fn of(
     let addresses = addresses(pod);
     let (mut surroundings, place) = around(context, caller);
     let mut services = Vec::new();
-    for other in &namespaces {
+    for other in namespaces.iter().filter(|_| !caller.follows_feed) {
         let found = (enrolment.changes).services(other, || self::services(context, other));
         if other == namespace {
             services.extend_from_slice(&found);
@@ -104,8 +106,24 @@ pub(super) fn of(
         namespace,
         addresses: &addresses,
     };
-    let configured = configuration(identity, &whole, &surroundings, &translated)
+    let mut configured = configuration(identity, &whole, &surroundings, &translated)
         .map_err(|unready: Unready| Refused::not_ready(unready.to_string()))?;
+    let feed_group = |membership: &Membership<'_>| feed::Group {
+        group_id: membership.group.spec.group_id.cast_unsigned(),
+        name: GroupKey::of(membership.group).to_string(),
+    };
+    let groups: Vec<feed::Group> = whole.iter().map(feed_group).collect();
+    if caller.follows_feed {
+        let settings = feed::Settings {
+            groups: groups.clone(),
+            namespace: namespace.to_owned(),
+            node: place.node,
+            zone: place.zone,
+            left_to_node,
+        };
+        configured.revision = format!("{}.{}", configured.revision, fingerprint::of(&settings));
+        configured.feed = Some(settings);
+    }
     let by_certificate = whole
         .iter()
         .map(|membership| membership.group)
@@ -115,11 +133,12 @@ pub(super) fn of(
     Ok(PodMember {
         configured,
         by_certificate,
+        groups,
     })
 }
 
 /// The Services of the namespace that its members may have to translate.
-fn services(context: &Context, namespace: &str) -> Vec<Candidate> {
+pub(super) fn services(context: &Context, namespace: &str) -> Vec<Candidate> {
     let stores = &context.stores;
     let judged = context.judgements.within(stores, namespace);
     let (all, catalog) = (judged.borrow_owner(), &judged.borrow_dependent().catalog);
@@ -262,19 +281,9 @@ fn with_bypass_pods<'a>(
 
 /// Addresses of the pods that are members of a group and have not ended.
 fn taking_part(context: &Context, group: &GetVpnGroup) -> Vec<IpAddr> {
-    let stores = &context.stores;
-    let of_group = |member: &&GroupMember| GroupKey::of_member(member) == GroupKey::of(group);
-    let mut found = Vec::new();
-    for namespace in sharing::namespaces(stores, group) {
-        let judged = context.judgements.within(stores, &namespace);
-        let members = &judged.borrow_dependent().catalog.members;
-        let pods = stores.pods.within(&namespace).into_iter();
-        let pods = pods
-            .filter(|pod| concerned(pod, members).iter().any(of_group))
-            .filter(|pod| MemberState::new(pod).is_some());
-        found.extend(pods.flat_map(|pod| addresses(&pod)));
-    }
-    found
+    let pods = group_pods::all(context, group).into_iter();
+    let running = pods.filter(|pod| MemberState::new(pod).is_some());
+    running.flat_map(|pod| addresses(&pod)).collect()
 }
 
 /// What is around the pod: its node, name servers, the API server.
@@ -324,13 +333,4 @@ fn around(context: &Context, caller: &Caller) -> (Surroundings, Place) {
         network_policies: None,
     };
     (surroundings, place)
-}
-
-fn cluster_addresses(service: &Service) -> Vec<IpAddr> {
-    service
-        .spec
-        .iter()
-        .flat_map(|spec| spec.cluster_ips.iter().flatten())
-        .filter_map(|address| address.parse().ok())
-        .collect()
 }

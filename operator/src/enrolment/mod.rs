@@ -1,10 +1,11 @@
 //! The enrolment endpoint: pods prove which pod they are and receive certificates and their configuration.
 //!
-//! Every replica answers. A member that cannot reach any goes on with what it has.
+//! Every replica answers, and the leader also serves the [`feed`]. A member that cannot reach any goes on with what it has.
 
 mod bypass_pods;
 mod caller;
 mod changes;
+mod feed;
 mod member_config;
 mod network_policies;
 mod node;
@@ -45,6 +46,7 @@ use changes::Listeners;
 
 pub use bypass_pods::BypassPods;
 pub use changes::{Changes, follow};
+pub use feed::Feeds;
 pub use pod_events::PodEvents;
 pub use tokens::Judgements;
 
@@ -63,6 +65,7 @@ pub struct Enrolment {
     pub identity: watch::Receiver<Arc<OperatorIdentity>>,
     /// Tells that configurations may have changed.
     pub changes: Changes,
+    pub feeds: Feeds,
     /// Pods that members talk to unencrypted.
     pub bypass_pods: BypassPods,
     /// What was said of pods that wait.
@@ -132,6 +135,7 @@ pub fn router(enrolment: Enrolment) -> Router {
     Router::new()
         .route(ENROL, post(enrol))
         .route(WATCH, post(watch))
+        .route(crds::feed::PATH, post(feed::subscribe))
         .layer(DefaultBodyLimit::max(LARGEST_REQUEST))
         .route(
             node_member::CHANGES,

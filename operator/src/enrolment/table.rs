@@ -183,6 +183,7 @@ async fn the_operator_certifies_whom_the_threat_model_says_and_nobody_else() {
         context,
         identity: watch::channel(Arc::new(identity)).1,
         changes: Changes::default(),
+        feeds: super::Feeds::default(),
         bypass_pods: BypassPods::default(),
         pod_events: PodEvents::default(),
         judgements: Judgements::default(),

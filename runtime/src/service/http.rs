@@ -123,6 +123,8 @@ pub(crate) async fn serve<S, F>(
                 continue;
             }
         }
+        // Small messages on an upgraded connection must not wait for an acknowledgement. This fails only if the peer has gone.
+        let _ = stream.set_nodelay(true);
         let visit = Arc::<Visit>::default();
         let handshake = handshake(stream, peer);
         let guest = (Arc::clone(&places), Arc::clone(&visit));
@@ -149,7 +151,7 @@ pub(crate) async fn serve<S, F>(
 
 async fn answer(
     endpoint: Endpoint,
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     caller: Caller,
     router: Router,
     (places, visit): (Arc<Places>, Arc<Visit>),
@@ -178,7 +180,8 @@ async fn answer(
         .timer(TokioTimer::new())
         .header_read_timeout(endpoint.longest_pause)
         .max_buf_size(LONGEST_HEAD)
-        .serve_connection(TokioIo::new(stream), service);
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades();
     let mut served = pin!(served);
     let ended = tokio::select! {
         ended = served.as_mut() => ended,

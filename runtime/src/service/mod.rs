@@ -5,6 +5,7 @@ pub mod hardening;
 pub mod health;
 mod http;
 pub mod https;
+pub mod json_lines;
 pub mod key_file;
 pub mod logging;
 pub mod memory;

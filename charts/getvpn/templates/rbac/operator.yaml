@@ -15,7 +15,7 @@ rules:
       - list
       - watch
       - patch
-  # Tells members the addresses from which their own node probes them.
+  # Tells members the addresses of node ports, and those from which their own node probes them.
   - apiGroups:
       - ""
     resources:
@@ -91,6 +91,13 @@ rules:
     verbs:
       - list
       - watch
+  # Tells members the networks of cluster IPs, so that they hold back packets to Services that they do not know yet.
+  - apiGroups:
+      - networking.k8s.io
+    resources:
+      - servicecidrs
+    verbs:
+      - list
   # Reads what users want.
   - apiGroups:
       - getvpn.dev

@@ -76,7 +76,11 @@ impl fmt::Display for Selector {
             Family::V6 => "IPv6",
         };
         let (source, destination) = (self.source.text(), self.destination.text());
-        write!(formatter, "{family} {source} -> {destination}")?;
+        if self.is_between_members() {
+            write!(formatter, "{family} between members")?;
+        } else {
+            write!(formatter, "{family} {source} -> {destination}")?;
+        }
         if let Some(protocol) = self.protocol {
             write!(formatter, " protocol {protocol}")?;
         }

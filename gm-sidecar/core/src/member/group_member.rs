@@ -35,6 +35,8 @@ pub struct GroupMember {
     /// Whether the list of groups or what goes unencrypted changed.
     changed: bool,
     skew: SkewWatch,
+    /// Whether the member gets rosters from the operator. Without them it ignores rules between members.
+    has_roster: bool,
 }
 
 /// What new settings changed, by group identification number.
@@ -67,7 +69,17 @@ impl GroupMember {
             farewells: VecDeque::new(),
             changed: false,
             skew: SkewWatch::default(),
+            has_roster: false,
         }
+    }
+
+    /// Sets whether rules between members apply.
+    pub fn with_roster(self, has_roster: bool) -> Self {
+        Self { has_roster, ..self }
+    }
+
+    fn applies(&self, selector: &Selector) -> bool {
+        self.has_roster || !selector.is_between_members()
     }
 
     /// Takes over new settings while traffic flows.
@@ -215,8 +227,9 @@ impl GroupMember {
         }
         for membership in &mut self.memberships {
             let covers = membership.data_plane_group().rules.iter().any(|rule| {
-                rule.selector.source.contains(source)
-                    && rule.selector.destination.contains(destination)
+                (self.has_roster && rule.selector.is_between_members())
+                    || (rule.selector.source.contains(source)
+                        && rule.selector.destination.contains(destination))
             });
             if covers {
                 membership.handle_unknown_spi(now, entropy);
@@ -323,12 +336,13 @@ impl GroupMember {
         // take away from `allow_clear`.
         let open = all().filter(|membership| !membership.is_closed(self.failure_mode));
         let received = all().flat_map(|membership| &membership.list.unnamed);
+        let entries = local.chain(open.flat_map(Membership::plan));
         TrafficPlan {
             closed: self.is_closed(),
             exposed: self.is_exposed(),
             allow_clear: self.allow_clear.clone(),
-            entries: local.chain(open.flat_map(Membership::plan)).collect(),
-            received: received.cloned().collect(),
+            entries: entries.filter(|it| self.applies(&it.selector)).collect(),
+            received: received.filter(|it| self.applies(it)).cloned().collect(),
         }
     }
 
@@ -338,7 +352,11 @@ impl GroupMember {
         for (group, membership) in self.memberships.iter().enumerate() {
             let bypass = &membership.settings.bypass;
             plane.local_bypass.extend_from_slice(bypass);
-            plane.groups.push(membership.data_plane_group());
+            let mut policy = membership.data_plane_group();
+            for rules in std::iter::once(&mut policy.rules).chain(&mut policy.other_list) {
+                rules.retain(|rule| self.applies(&rule.selector));
+            }
+            plane.groups.push(policy);
             plane
                 .associations
                 .extend(membership.keys.associations(group));

@@ -9,7 +9,8 @@ use gikev2::wire::{
 };
 
 use crate::data_plane::Direction;
-use crate::ip::protocol;
+use crate::feed::HELLO_PORT;
+use crate::ip::{Family, protocol};
 use crate::member::flow::ANY_PORT;
 use crate::spd::{Action, AddressRange, Rule, Selector};
 
@@ -49,6 +50,7 @@ impl GroupPolicy {
         let list = group_wide.and_then(|policy| policy.access_list.as_ref());
         if let Some(list) = list {
             self.rules = list.entries.iter().filter_map(rule).collect();
+            allow_hellos(&mut self.rules);
             self.listed = true;
         } else if !self.listed {
             self.add_rules_of_policies(gsa);
@@ -185,6 +187,27 @@ pub(super) fn replaced_associations(before: &[Rule], after: &[Rule]) -> Vec<(u16
         replaced.extend(successor.map(|new| (old, new)));
     }
     replaced
+}
+
+/// Makes sure that hellos are encrypted wherever a rule is between members, also if the rule is limited to some ports.
+fn allow_hellos(rules: &mut Vec<Rule>) {
+    for family in [Family::V4, Family::V6] {
+        let mut of_family = rules.iter().filter(|it| it.selector.family() == family);
+        let is_first = |it: &Rule| it.selector.is_between_members() || it.action == Action::Clear;
+        let first = of_family.clone().find(|it| is_first(it));
+        let Some(members) = of_family.find(|it| it.selector.is_between_members()) else {
+            continue;
+        };
+        let selector = Selector {
+            protocol: Some(protocol::UDP),
+            destination_ports: HELLO_PORT..=HELLO_PORT,
+            ..Selector::between(members.selector.source, members.selector.destination)
+        };
+        if first != Some(members) || !members.selector.covers(&selector) {
+            let action = members.action;
+            rules.insert(0, Rule { selector, action });
+        }
+    }
 }
 
 fn rule(entry: &AccessEntry) -> Option<Rule> {

@@ -108,6 +108,15 @@ impl TrafficPlan {
             .map(|(_, selector)| selector)
     }
 
+    /// Returns the numbers of the groups that have a rule between members.
+    pub fn roster_groups(&self) -> impl Iterator<Item = u32> {
+        let entries = self.entries.iter();
+        entries.filter_map(|entry| match entry.origin {
+            Origin::Group(number) if entry.selector.is_between_members() => Some(number),
+            _ => None,
+        })
+    }
+
     /// Selectors of protected flows, whether sent or received.
     pub fn protected(&self) -> impl Iterator<Item = &Selector> {
         self.entries

@@ -282,14 +282,11 @@ fn choose<'i>(
         [_] => Err(DropReason::UnknownSpi),
         several => {
             let (source, destination) = (number(outer.source), number(outer.destination));
-            several
-                .iter()
-                .find(|sa| {
-                    sa.family == family
-                        && installed
-                            .access_list()
-                            .covers(family, source, destination, sa.group)
-                })
+            let list = installed.access_list();
+            let of_family = || several.iter().filter(|sa| sa.family == family);
+            of_family()
+                .find(|sa| list.covers(family, source, destination, sa.group))
+                .or_else(|| of_family().find(|sa| list.has_member_rule(family, sa.group)))
                 .ok_or(DropReason::UnknownSpi)
         }
     }

@@ -6,13 +6,15 @@ use futures::StreamExt;
 use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::AddressMessage;
-use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteType};
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteMetric, RouteType};
 
 use super::routing::{destination_of, table_of};
 use super::{Kernel, LOOPBACK, PROTOCOL, collect, ip_address, refused};
 use crate::network::NetworkError;
 use crate::network::interface_address::own_end;
-use crate::network::routing_plan::{Host, MAIN_TABLE, is_link_local, without_protected};
+use crate::network::routing_plan::{
+    Host, MAIN_TABLE, NextHop, Route, RouteKind, is_link_local, without_protected,
+};
 use crate::network::ways::{Way, Ways};
 
 impl Kernel {
@@ -59,6 +61,18 @@ impl Kernel {
             ..Host::default()
         };
         Ok((host, ours))
+    }
+
+    /// Returns the routes of the main table, with the preferred ones first.
+    pub(in crate::network) async fn main_routes(&self) -> Result<Vec<Route>, NetworkError> {
+        let mut routes = Vec::new();
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+            let all = self.routes(family).await?;
+            let main = all.iter().filter(|route| table_of(route) == MAIN_TABLE);
+            routes.extend(main.filter_map(copy));
+        }
+        routes.sort_by_key(|(metric, _)| *metric);
+        Ok(routes.into_iter().map(|(_, route)| route).collect())
     }
 
     /// Returns the indices of the interfaces that have an address other than a link-local one.
@@ -136,4 +150,42 @@ fn way(route: &RouteMessage, protected: &[u32]) -> Option<Way> {
         metric,
         elsewhere: !devices.iter().any(|device| protected.contains(device)),
     })
+}
+
+/// Returns a route and its metric. A route that has no single next hop becomes one that leaves the decision to the next rule.
+fn copy(route: &RouteMessage) -> Option<(u32, Route)> {
+    let destination = destination_of(route).filter(|it| !is_link_local(it.addr()))?;
+    let (mut device, mut gateway, mut mtu, mut preferred_source) = (None, None, None, None);
+    let (mut metric, mut is_simple) = (0, route.header.kind == RouteType::Unicast);
+    for attribute in &route.attributes {
+        match attribute {
+            RouteAttribute::Oif(index) => device = Some(*index),
+            RouteAttribute::Gateway(address) => gateway = ip_address(address),
+            RouteAttribute::PrefSource(address) => preferred_source = ip_address(address),
+            RouteAttribute::Priority(number) => metric = *number,
+            RouteAttribute::Metrics(metrics) => {
+                mtu = metrics.iter().find_map(|metric| match metric {
+                    RouteMetric::Mtu(bytes) => Some(*bytes),
+                    _ => None,
+                });
+            }
+            RouteAttribute::Via(_) | RouteAttribute::Encap(_) => is_simple = false,
+            _ => {}
+        }
+    }
+    let kind = match device.filter(|_| is_simple) {
+        Some(device) => RouteKind::Via(NextHop {
+            device,
+            gateway,
+            mtu,
+        }),
+        None => RouteKind::NextRule,
+    };
+    let route = Route {
+        table: MAIN_TABLE,
+        destination,
+        kind,
+        preferred_source,
+    };
+    Some((metric, route))
 }

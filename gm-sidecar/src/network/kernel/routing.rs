@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use libc::{EAFNOSUPPORT, EEXIST, ENODEV, ENOENT, ESRCH};
 use rtnetlink::IpVersion;
 use rtnetlink::packet_route::route::{
-    RouteAttribute, RouteFlags, RouteMessage, RouteScope, RouteType,
+    RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteScope, RouteType,
 };
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
 use rtnetlink::packet_route::{AddressFamily, IpProtocol};
@@ -223,6 +223,20 @@ fn route_message(route: &Route, tun: u32) -> RouteMessage {
         RouteKind::Local => (RouteType::Local, RouteScope::Host, Some(LOOPBACK)),
         RouteKind::NextRule => (RouteType::Throw, RouteScope::Universe, None),
         RouteKind::Refused => (RouteType::Prohibit, RouteScope::Universe, None),
+        RouteKind::Via(hop) => {
+            if let Some(gateway) = hop.gateway {
+                // The route to the gateway may be added later.
+                message.header.flags = RouteFlags::Onlink;
+                message
+                    .attributes
+                    .push(RouteAttribute::Gateway(gateway.into()));
+            }
+            let metrics = hop.mtu.map(|mtu| vec![RouteMetric::Mtu(mtu)]);
+            message
+                .attributes
+                .extend(metrics.map(RouteAttribute::Metrics));
+            (RouteType::Unicast, RouteScope::Universe, Some(hop.device))
+        }
     };
     message.header.kind = kind;
     message.header.scope = scope;

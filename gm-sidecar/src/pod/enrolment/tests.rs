@@ -52,12 +52,19 @@ fn enrolment(home: &Path) -> Enrolment {
         on_node: None,
     };
     let operator = Operator::new(home, 0, Trust::default());
-    Enrolment::new(surroundings, operator, LatestReport::default()).expect("a key")
+    Enrolment::new(
+        surroundings,
+        operator,
+        Tables::default(),
+        LatestReport::default(),
+    )
+    .expect("a key")
 }
 
 /// A configuration with a pre-shared key that is in `home`.
 fn answer(home: &Path) -> WatchAnswer {
     WatchAnswer {
+        feed: None,
         revision: "1".to_owned(),
         configuration: json!({
             "name": "pod",

@@ -91,7 +91,11 @@ pub fn uncovered<'a>(
     };
     let encrypted = |address: IpAddr| {
         let mut rules = permits.iter();
-        rules.any(|rule| rule.source.contains(&address) || rule.destination.contains(&address))
+        rules.any(|rule| {
+            rule.is_between_members()
+                || rule.source.contains(&address)
+                || rule.destination.contains(&address)
+        })
     };
     let mut found: Vec<InClear<'_>> = places
         .iter()
@@ -149,6 +153,7 @@ pub fn in_clear(flow: &Flow) -> Vec<Rule> {
             action: ResourceAction::Deny,
             protocol: flow.protocol,
             protocol_number: flow.protocol_number,
+            between: None,
             source: end(&flow.source),
             destination: end(&flow.destination),
             source_ports: flow.source_ports.clone(),

@@ -15,6 +15,7 @@ use std::borrow::Borrow;
 use std::collections::BTreeMap;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
 use crate::lists::join;
@@ -361,6 +362,12 @@ fn strings(pod: &Value, place: &str) -> Option<BTreeMap<String, String>> {
             .collect(),
         Some(_) => None,
     }
+}
+
+/// Returns the version of the operator that injected the pod's sidecar.
+pub fn injected_version(pod: &ObjectMeta) -> Option<String> {
+    let record: Value = serde_json::from_str(labels::annotation(pod, labels::INJECTED)?).ok()?;
+    Some(record.get("version")?.as_str()?.to_owned())
 }
 
 /// The value of the annotation that says what was put in: names of the members, hash of what was added, version.

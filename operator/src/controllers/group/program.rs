@@ -8,7 +8,7 @@ use crds::admin::client::{Client, ClientError};
 use crds::admin::error::ErrorCode;
 use crds::admin::request::{RekeyRequest, SigningKeyImportRequest, SigningKeyRotationRequest};
 use crds::admin::status::{GroupStatus, MemberRow};
-use crds::policy::GroupPolicy;
+use crds::policy::{GroupPolicy, Rule};
 use crds::v1alpha1::{EvictedStatus, GetVpnGroup, SigningKeySource};
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
@@ -16,12 +16,12 @@ use operator_core::key_server::observed::Observed;
 use operator_core::key_server::status::{rekey_request, rotation_due};
 use operator_core::{labels, names, policy};
 
-use crate::api;
 use crate::controllers::worker::{Memory, Worker};
 use crate::error::{Asking as _, Error};
 use crate::key_servers::Dialled;
 use crate::observations::Rows;
 use crate::status::now;
+use crate::{api, group_pods};
 
 /// How often members are listed when their number and their keys are as before.
 const LISTING: Duration = Duration::from_secs(60);
@@ -151,16 +151,25 @@ impl Primary<'_> {
         view: Option<&GroupStatus>,
     ) -> Result<Pushed, Error> {
         let revision = policy::revision(wanted);
+        let needs_roster = |policy: &GroupPolicy| policy.rules().any(Rule::is_between_members);
+        let mut introduces_roster = needs_roster(wanted);
         if let Some(view) = view {
             let in_force = Some((view.policy_revision, revision.clone()));
             if self.memory.in_force == in_force {
                 return Ok(Pushed::Same);
             }
             let held = self.client.policy(&wanted.name).await;
-            if held.asking("read the policy of the key servers")? == *wanted {
+            let held = held.asking("read the policy of the key servers")?;
+            if held == *wanted {
                 self.memory.in_force = in_force;
                 return Ok(Pushed::Same);
             }
+            introduces_roster &= !needs_roster(&held);
+        }
+        if introduces_roster
+            && let Some(message) = group_pods::without_roster(&self.worker.context, self.group)
+        {
+            return Ok(Pushed::Refused(message));
         }
         let view = match self.client.put_group(wanted).await {
             Err(ClientError::Refused { body, .. }) if body.code == ErrorCode::InvalidPolicy => {

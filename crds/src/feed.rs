@@ -1,0 +1,118 @@
+//! The feed: a stream that keeps members informed about the roster and the Services of a group.
+//!
+//! A subscriber upgrades a `POST` to [`PATH`], with the token of [`crate::enrolment`]. Both sides then send one JSON value per
+//! line: the operator sends [`Response`]s, and the subscriber sends [`Request`]s. Only the operator's leader serves the feed, so
+//! all subscribers see the changes of a group in the same order. A node agent subscribes once and relays the stream to its members.
+
+mod items;
+mod publisher;
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+pub use items::{Endpoint, Frontend, Hints, Items, Port, Update};
+pub use publisher::Publisher;
+
+/// The route of the feed.
+pub const PATH: &str = "/v1/feed";
+
+/// The value of the `Upgrade` header. Members that support the feed also send a header of this name with every other request.
+pub const PROTOCOL: &str = "getvpn-feed";
+
+/// The header that names the group, as `NAMESPACE/NAME`.
+pub const GROUP_HEADER: &str = "getvpn-group";
+
+/// The reason with which a replica other than the leader refuses a subscription.
+pub const NOT_LEADER: &str = "NotLeader";
+
+/// A stream without changes carries an empty update at this interval.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Either side closes a stream on which it has received nothing for this long.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The maximum length of a [`Response`], in bytes.
+pub const MAX_RESPONSE_BYTES: u64 = 32 << 20;
+
+/// The maximum length of a [`Request`], in bytes.
+pub const MAX_REQUEST_BYTES: u64 = 1024;
+
+/// An encoded message with its line break. All subscribers share one copy.
+pub type Line = Arc<[u8]>;
+
+/// Encodes a message.
+pub fn encode(message: &impl Serialize) -> Line {
+    let mut line = serde_json::to_vec(message).expect("all keys are strings");
+    line.push(b'\n');
+    line.into()
+}
+
+/// Tells a member which feeds to subscribe to, and where its pod runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Settings {
+    /// The pod's groups.
+    pub groups: Vec<Group>,
+    /// The pod's namespace.
+    pub namespace: String,
+    /// The name of the pod's node.
+    pub node: String,
+    /// The zone of that node.
+    pub zone: Option<String>,
+    /// The member does not translate an [optional](Frontend::optional) Service that has one of these addresses.
+    pub left_to_node: Vec<IpAddr>,
+}
+
+/// A group of a pod.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Group {
+    /// The number of the group.
+    #[serde(rename = "groupID")]
+    pub group_id: u32,
+    /// `NAMESPACE/NAME` of the GetVpnGroup.
+    pub name: String,
+}
+
+/// A message to a subscriber.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Response {
+    /// The whole state. Every stream starts with a snapshot.
+    Snapshot(Items),
+    /// A change of the state.
+    Update(Update),
+    /// The pod is on the roster, and may start. The message is repeated whenever `behind` gets shorter.
+    Admitted {
+        /// The pod's UID.
+        pod: String,
+        /// The members that have not confirmed that they know the pod.
+        behind: Vec<IpAddr>,
+    },
+}
+
+/// A message from a subscriber.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Request {
+    /// The oldest unacknowledged snapshot or update is in the kernel of every pod that joined this stream.
+    Ack,
+    /// A pod's member follows this stream.
+    Join(Join),
+    /// The member of the pod with this UID no longer follows this stream. The pod stays on the roster.
+    Leave(String),
+}
+
+/// A pod that follows a stream.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Join {
+    /// The pod's UID. The operator ignores it on the stream of a sidecar, whose token names the pod.
+    pub pod: String,
+    /// The pod's addresses, which a node knows before the API server does. The operator ignores those of a sidecar.
+    pub addresses: Vec<IpAddr>,
+    /// Whether all members have confirmed that they know the pod. If not, it gets [`Response::Admitted`].
+    pub confirmed: bool,
+}

@@ -1,0 +1,270 @@
+//! The state that the feed carries, and differences between two states.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::is_default;
+use crate::services::{EndpointState, ServiceProtocol, Services};
+
+/// What the members of a group know about the cluster. It contains no names or labels of pods and Services.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Items {
+    /// The roster: the addresses of the group's pods.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub members: BTreeSet<IpAddr>,
+    /// The addresses of all nodes, at which node ports are translated.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub nodes: BTreeSet<IpAddr>,
+    /// The networks of cluster IPs. Members drop packets to addresses there that they neither translate nor find in `passed`.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub service_networks: BTreeSet<IpNet>,
+    /// The cluster IPs of Services that do not lead to members.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub passed: BTreeSet<IpAddr>,
+    /// The ports that members translate, by an opaque key.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub ports: BTreeMap<String, Port>,
+}
+
+/// A port of a Service, or a host port of a member.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Port {
+    /// The addresses that clients connect to.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub frontends: BTreeSet<Frontend>,
+    /// The addresses that serve the connections.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub endpoints: BTreeSet<Endpoint>,
+}
+
+/// An address and port that clients connect to.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Frontend {
+    /// The protocol.
+    pub protocol: ServiceProtocol,
+    /// The address. A node port has none: it is open at all [`Items::nodes`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address: Option<IpAddr>,
+    /// The port.
+    pub port: u16,
+    /// Whether clients use only the endpoints on their own node (`internalTrafficPolicy: Local`).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub local: bool,
+    /// Whether a client keeps its endpoint (`sessionAffinity: ClientIP`).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub affinity: bool,
+    /// Whether no member is behind the Service, so that a client may leave it to the node.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub optional: bool,
+    /// If set, only clients in this namespace translate the address. The author of a Service can write any address into
+    /// `externalIPs`, and must not redirect the traffic of other namespaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+}
+
+impl Frontend {
+    /// Returns a frontend without special behaviour.
+    pub const fn new(protocol: ServiceProtocol, address: Option<IpAddr>, port: u16) -> Self {
+        Self {
+            protocol,
+            address,
+            port,
+            local: false,
+            affinity: false,
+            optional: false,
+            namespace: None,
+        }
+    }
+}
+
+/// An address and port that serves connections.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Endpoint {
+    /// The address and port.
+    pub address: SocketAddr,
+    /// Whether it takes new connections.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub state: EndpointState,
+    /// The name of its node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<Box<str>>,
+    /// The topology hints of its EndpointSlice.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hints: Option<Box<Hints>>,
+}
+
+impl From<SocketAddr> for Endpoint {
+    fn from(address: SocketAddr) -> Self {
+        Self {
+            address,
+            state: EndpointState::Ready,
+            node: None,
+            hints: None,
+        }
+    }
+}
+
+/// The nodes and zones that should use an endpoint.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Hints {
+    /// Names of nodes.
+    pub nodes: Vec<String>,
+    /// Names of zones.
+    pub zones: Vec<String>,
+}
+
+impl Port {
+    /// Returns the endpoints that kube-proxy would use on `node`. With `local`, these are the node's own. Otherwise hints select
+    /// them, if every ready endpoint has hints and one of them names the node or its zone.
+    pub fn endpoints_for(&self, local: bool, node: &str, zone: Option<&str>) -> Vec<&Endpoint> {
+        let all = || self.endpoints.iter();
+        if local {
+            return all()
+                .filter(|it| it.node.as_deref() == Some(node))
+                .collect();
+        }
+        let hinted = |names: fn(&Hints) -> &[String], wanted: &str| {
+            let mut selected = Vec::new();
+            for endpoint in all().filter(|it| it.state == EndpointState::Ready) {
+                let names = endpoint.hints.as_deref().map(names);
+                if names
+                    .filter(|it| !it.is_empty())?
+                    .iter()
+                    .any(|it| it == wanted)
+                {
+                    selected.push(endpoint);
+                }
+            }
+            (!selected.is_empty()).then_some(selected)
+        };
+        hinted(|hints| &hints.nodes, node)
+            .or_else(|| hinted(|hints| &hints.zones, zone?))
+            .unwrap_or_else(|| all().collect())
+    }
+
+    fn is_empty(&self) -> bool {
+        self.frontends.is_empty() && self.endpoints.is_empty()
+    }
+}
+
+/// The difference between two states.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Update {
+    /// The items that only the old state has.
+    #[serde(skip_serializing_if = "is_default")]
+    pub remove: Items,
+    /// The items that only the new state has.
+    #[serde(skip_serializing_if = "is_default")]
+    pub add: Items,
+}
+
+impl Update {
+    /// Returns the update that turns `old` into `new`.
+    pub fn between(old: &Items, new: &Items) -> Self {
+        Self {
+            remove: old.difference(new),
+            add: new.difference(old),
+        }
+    }
+
+    /// Returns whether the update changes nothing.
+    pub fn is_empty(&self) -> bool {
+        is_default(self)
+    }
+}
+
+impl Items {
+    /// Applies an update.
+    pub fn apply(&mut self, Update { remove, add }: &Update) {
+        patch(&mut self.members, &remove.members, &add.members);
+        patch(&mut self.nodes, &remove.nodes, &add.nodes);
+        patch(&mut self.passed, &remove.passed, &add.passed);
+        patch(
+            &mut self.service_networks,
+            &remove.service_networks,
+            &add.service_networks,
+        );
+        let unchanged = Port::default();
+        let only_added = add
+            .ports
+            .keys()
+            .filter(|key| !remove.ports.contains_key(*key));
+        for key in remove.ports.keys().chain(only_added) {
+            let [remove, add] = [remove, add].map(|it| it.ports.get(key).unwrap_or(&unchanged));
+            let port = self.ports.entry(key.clone()).or_default();
+            patch(&mut port.frontends, &remove.frontends, &add.frontends);
+            patch(&mut port.endpoints, &remove.endpoints, &add.endpoints);
+            if port.is_empty() {
+                self.ports.remove(key);
+            }
+        }
+    }
+
+    fn difference(&self, other: &Self) -> Self {
+        let ports = self.ports.iter().filter_map(|(key, port)| {
+            let port = match other.ports.get(key) {
+                Some(other) => Port {
+                    frontends: &port.frontends - &other.frontends,
+                    endpoints: &port.endpoints - &other.endpoints,
+                },
+                None => port.clone(),
+            };
+            (!port.is_empty()).then(|| (key.clone(), port))
+        });
+        Self {
+            members: &self.members - &other.members,
+            nodes: &self.nodes - &other.nodes,
+            service_networks: &self.service_networks - &other.service_networks,
+            passed: &self.passed - &other.passed,
+            ports: ports.collect(),
+        }
+    }
+}
+
+fn patch<T: Ord + Clone>(set: &mut BTreeSet<T>, remove: &BTreeSet<T>, add: &BTreeSet<T>) {
+    for item in remove {
+        set.remove(item);
+    }
+    set.extend(add.iter().cloned());
+}
+
+/// Converts the Services of a configuration.
+impl From<&Services> for Items {
+    fn from(services: &Services) -> Self {
+        let mut ports = BTreeMap::new();
+        for service in &services.services {
+            for port in &service.ports {
+                let addresses = service.addresses.iter().map(|it| (Some(*it), port.port));
+                let node_port = port.node_port.map(|number| (None, number));
+                let frontends = addresses
+                    .chain(node_port)
+                    .map(|(address, number)| Frontend {
+                        affinity: service.affinity_seconds.is_some(),
+                        ..Frontend::new(port.protocol, address, number)
+                    });
+                let endpoints = port.endpoints.iter().map(|endpoint| Endpoint {
+                    state: endpoint.state,
+                    ..SocketAddr::new(endpoint.address, endpoint.port).into()
+                });
+                let key = format!("{}/{:?}/{}", service.name, port.protocol, port.port);
+                let port = Port {
+                    frontends: frontends.collect(),
+                    endpoints: endpoints.collect(),
+                };
+                ports.insert(key, port);
+            }
+        }
+        Self {
+            nodes: services.node_addresses.iter().copied().collect(),
+            ports,
+            ..Self::default()
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The sending side of a feed, which the operator and the node agents share.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::{Items, Line, Response, Update, encode};
+
+/// The current state of a feed, and how far each subscriber has applied it.
+///
+/// Snapshots and updates are numbered from 1. The numbers are not sent: a subscriber acknowledges each message in order.
+#[derive(Debug, Default)]
+pub struct Publisher {
+    items: Option<Items>,
+    sequence: u64,
+    /// The encoded `items`, until they change.
+    snapshot: Option<Line>,
+    subscribers: BTreeMap<u64, Progress>,
+}
+
+#[derive(Debug)]
+struct Progress {
+    /// The number that the next acknowledgement refers to.
+    next: u64,
+    applied: u64,
+}
+
+/// [`Response::Snapshot`] without a copy of the items.
+#[derive(Serialize)]
+struct Snapshot<'a> {
+    snapshot: &'a Items,
+}
+
+impl Publisher {
+    /// Returns the current state. There is none before the first [`Self::reset`].
+    pub fn items(&self) -> Option<&Items> {
+        self.items.as_ref()
+    }
+
+    /// Returns the number of the last snapshot or update.
+    pub fn sequence(&self) -> u64 {
+        self.sequence
+    }
+
+    /// Adds a subscriber, and returns its snapshot if there is a state.
+    pub fn subscribe(&mut self, id: u64) -> Option<Line> {
+        let next = self.sequence.max(1);
+        self.subscribers.insert(id, Progress { next, applied: 0 });
+        let snapshot = self.items.as_ref()?;
+        let line = self
+            .snapshot
+            .get_or_insert_with(|| encode(&Snapshot { snapshot }));
+        Some(line.clone())
+    }
+
+    /// Removes a subscriber.
+    pub fn unsubscribe(&mut self, id: u64) {
+        self.subscribers.remove(&id);
+    }
+
+    /// Returns the IDs of all subscribers.
+    pub fn subscribers(&self) -> impl Iterator<Item = u64> {
+        self.subscribers.keys().copied()
+    }
+
+    /// Replaces the state, and returns the snapshot to send to all subscribers.
+    pub fn reset(&mut self, items: Items) -> Line {
+        let line = encode(&Snapshot { snapshot: &items });
+        (self.items, self.snapshot) = (Some(items), Some(line.clone()));
+        self.sequence += 1;
+        line
+    }
+
+    /// Changes the state, and returns the update to send to all subscribers. Does nothing if there is no state.
+    pub fn update(&mut self, update: Update) -> Option<Line> {
+        self.items.as_mut()?.apply(&update);
+        self.snapshot.take_if(|_| !update.is_empty());
+        self.sequence += 1;
+        Some(encode(&Response::Update(update)))
+    }
+
+    /// Records an acknowledgement. One for a message that was never sent is ignored.
+    pub fn ack(&mut self, id: u64) {
+        let progress = self.subscribers.get_mut(&id);
+        if let Some(progress) = progress.filter(|it| it.next <= self.sequence) {
+            progress.applied = progress.next;
+            progress.next += 1;
+        }
+    }
+
+    /// Returns the number of the last message that a subscriber has acknowledged, or 0.
+    pub fn applied(&self, id: u64) -> u64 {
+        self.subscribers.get(&id).map_or(0, |it| it.applied)
+    }
+}

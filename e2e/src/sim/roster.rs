@@ -1,0 +1,328 @@
+//! Simulates the feed of one group with the real operator, relay and member cores.
+//!
+//! Pods start and end, streams stall and break, and the leader changes. The model replaces the kernel by the rule that a member
+//! encrypts to the addresses on its roster and to those it has learned from a hello.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use crds::feed::{Join, Line, Request, Response};
+use gm_core::feed::{LEARNED_TIMEOUT, Output, Relay, Replica};
+use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
+
+use super::chance::Chance;
+
+const GROUP: &str = "shop/wan";
+const NAMESPACE: &str = "shop";
+const NODES: usize = 2;
+const STEP: Duration = Duration::from_millis(50);
+/// Faults happen for a minute. Then everything has half a minute to recover.
+const FAULTY_STEPS: usize = 1200;
+const QUIET_STEPS: usize = 600;
+
+/// A defect to plant, to show that the simulation finds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Defect {
+    /// Pods start with their first snapshot.
+    NoBarrier,
+    /// Hellos are lost.
+    NoHellos,
+}
+
+/// Both directions of a stream.
+#[derive(Default)]
+struct Stream {
+    id: u64,
+    responses: VecDeque<Line>,
+    requests: VecDeque<Request>,
+    stalled_until: Option<Instant>,
+}
+
+struct Pod {
+    listed: RosterPod,
+    address: IpAddr,
+    /// The index of its node's relay. A sidecar has none.
+    relay: Option<usize>,
+    /// When the operator's watch shows the pod with its address.
+    reported: Instant,
+    stream: Stream,
+    has_joined: bool,
+    replica: Replica,
+    learned: BTreeMap<IpAddr, Instant>,
+}
+
+struct World {
+    now: Instant,
+    chance: Chance,
+    defect: Option<Defect>,
+    last_id: u64,
+    topic: Topic,
+    relays: Vec<(Relay, Stream)>,
+    pods: Vec<Pod>,
+    hellos: usize,
+}
+
+/// Runs one seed. Returns the number of hellos that were needed, or the rule that was broken.
+pub fn run(seed: u64, defect: Option<Defect>) -> Result<usize, String> {
+    let now = Instant::now();
+    let mut world = World {
+        now,
+        chance: Chance::new(seed, 0),
+        defect,
+        last_id: 0,
+        topic: Topic::new(GROUP.to_owned(), now, now),
+        relays: (0..NODES).map(|_| Default::default()).collect(),
+        pods: Vec::new(),
+        hellos: 0,
+    };
+    (0..NODES).for_each(|node| world.connect_relay(node));
+    for step in 0..FAULTY_STEPS + QUIET_STEPS {
+        world.now += STEP;
+        if step < FAULTY_STEPS {
+            world.disturb();
+        }
+        world.run_operator();
+        world.run_relays();
+        world.run_members();
+        world
+            .check()
+            .map_err(|rule| format!("seed {seed}, step {step}: {rule}"))?;
+    }
+    let all: BTreeSet<IpAddr> = world.pods.iter().map(|it| it.address).collect();
+    for pod in &world.pods {
+        if !pod.replica.is_confirmed() || pod.replica.members().collect::<BTreeSet<_>>() != all {
+            return Err(format!("seed {seed}: {} has not recovered", pod.address));
+        }
+    }
+    Ok(world.hellos)
+}
+
+impl Stream {
+    fn is_stalled(&self, now: Instant) -> bool {
+        self.stalled_until.is_some_and(|until| now < until)
+    }
+
+    fn receive(&mut self, now: Instant) -> Option<Response> {
+        let is_stalled = self.is_stalled(now);
+        let line = self.responses.pop_front_if(|_| !is_stalled)?;
+        Some(serde_json::from_slice(&line).expect("a response"))
+    }
+
+    fn take_requests(&mut self, now: Instant) -> VecDeque<Request> {
+        match self.is_stalled(now) {
+            true => VecDeque::new(),
+            false => std::mem::take(&mut self.requests),
+        }
+    }
+
+    /// Replaces the stream by a new one on the same path, which may still be stalled.
+    fn reconnect(&mut self, last_id: &mut u64) -> u64 {
+        *last_id += 1;
+        (self.id, self.responses, self.requests) = (*last_id, VecDeque::new(), VecDeque::new());
+        self.id
+    }
+}
+
+impl World {
+    fn connect_relay(&mut self, node: usize) {
+        let (relay, stream) = &mut self.relays[node];
+        self.topic.unsubscribe(stream.id);
+        let agent = Subscriber::Agent {
+            node: node.to_string(),
+        };
+        self.topic
+            .subscribe(stream.reconnect(&mut self.last_id), agent);
+        relay.handle_connect();
+    }
+
+    fn disconnect_pod(&mut self, index: usize) {
+        let pod = &self.pods[index];
+        match pod.relay {
+            Some(node) => self.relays[node].0.unsubscribe(pod.stream.id),
+            None => self.topic.unsubscribe(pod.stream.id),
+        }
+    }
+
+    fn connect_pod(&mut self, index: usize) {
+        self.disconnect_pod(index);
+        let pod = &mut self.pods[index];
+        let (id, uid) = (
+            pod.stream.reconnect(&mut self.last_id),
+            pod.listed.uid.clone(),
+        );
+        pod.has_joined = false;
+        let namespace = NAMESPACE.to_owned();
+        match pod.relay {
+            Some(node) => self.relays[node].0.subscribe(id),
+            None => self
+                .topic
+                .subscribe(id, Subscriber::Sidecar { uid, namespace }),
+        }
+    }
+
+    fn start_pod(&mut self) {
+        let (node, number) = (self.chance.below(NODES), self.last_id.to_be_bytes());
+        self.pods.push(Pod {
+            listed: RosterPod {
+                uid: self.last_id.to_string(),
+                node: node.to_string(),
+                groups: vec![GROUP.to_owned()],
+                ..RosterPod::default()
+            },
+            address: [10, 0, number[6], number[7]].into(),
+            relay: self.chance.per_mille(600).then_some(node),
+            reported: self.now + self.chance.millis(0, 2500),
+            stream: Stream::default(),
+            has_joined: false,
+            replica: Replica::default(),
+            learned: BTreeMap::new(),
+        });
+        self.connect_pod(self.pods.len() - 1);
+    }
+
+    fn disturb(&mut self) {
+        if self.pods.len() < 3 || (self.pods.len() < 10 && self.chance.per_mille(60)) {
+            return self.start_pod();
+        }
+        let (pod, node) = (self.chance.below(self.pods.len()), self.chance.below(NODES));
+        let until = Some(self.now + self.chance.millis(100, 20_000));
+        match self.chance.below(500) {
+            0..15 => {
+                self.disconnect_pod(pod);
+                self.pods.remove(pod);
+            }
+            15..18 => self.pods[pod].stream.stalled_until = until,
+            18..20 => self.relays[node].1.stalled_until = until,
+            20..25 => self.connect_pod(pod),
+            25..28 => self.connect_relay(node),
+            28 => {
+                self.topic = Topic::new(GROUP.to_owned(), self.now, self.now);
+                (0..NODES).for_each(|node| self.connect_relay(node));
+                for pod in 0..self.pods.len() {
+                    if self.pods[pod].relay.is_none() {
+                        self.connect_pod(pod);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn run_operator(&mut self) {
+        let listed = self.pods.iter().map(|pod| RosterPod {
+            addresses: (pod.reported <= self.now)
+                .then_some(pod.address)
+                .into_iter()
+                .collect(),
+            ..pod.listed.clone()
+        });
+        let namespace = Namespace {
+            pods: listed.collect(),
+            services: Vec::new(),
+        };
+        let cluster = Cluster {
+            namespaces: [(NAMESPACE.to_owned(), namespace)].into(),
+            ..Cluster::default()
+        };
+        let sidecars = self
+            .pods
+            .iter_mut()
+            .filter(|it| it.relay.is_none())
+            .map(|it| &mut it.stream);
+        let mut streams: Vec<&mut Stream> = sidecars
+            .chain(self.relays.iter_mut().map(|it| &mut it.1))
+            .collect();
+        for stream in &mut streams {
+            for request in stream.take_requests(self.now) {
+                self.topic.handle_request(stream.id, request);
+            }
+        }
+        self.topic
+            .publish(&cluster, &[NAMESPACE.to_owned()].into(), self.now);
+        for (id, line) in self.topic.poll(self.now) {
+            if let Some(stream) = streams.iter_mut().find(|it| it.id == id) {
+                stream.responses.push_back(line);
+            }
+        }
+    }
+
+    fn run_relays(&mut self) {
+        for (node, (relay, upstream)) in self.relays.iter_mut().enumerate() {
+            while let Some(response) = upstream.receive(self.now) {
+                relay.handle_response(response);
+            }
+            for pod in self.pods.iter_mut().filter(|it| it.relay == Some(node)) {
+                for request in pod.stream.take_requests(self.now) {
+                    relay.handle_request(pod.stream.id, request);
+                }
+            }
+            for output in relay.take_outputs() {
+                match output {
+                    Output::Operator(request) => upstream.requests.push_back(request),
+                    Output::Member(id, line) => {
+                        if let Some(pod) = self.pods.iter_mut().find(|it| it.stream.id == id) {
+                            pod.stream.responses.push_back(line);
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    fn run_members(&mut self) {
+        let mut hellos = Vec::new();
+        for pod in &mut self.pods {
+            while let Some(response) = pod.stream.receive(self.now) {
+                if pod.replica.handle(response, self.now).is_none() {
+                    continue;
+                }
+                pod.stream.requests.push_back(Request::Ack);
+                if !std::mem::replace(&mut pod.has_joined, true) {
+                    pod.stream.requests.push_back(Request::Join(Join {
+                        pod: pod.listed.uid.clone(),
+                        addresses: vec![pod.address],
+                        confirmed: pod.replica.is_confirmed(),
+                    }));
+                }
+            }
+            pod.replica.expire(self.now);
+            hellos.extend(
+                pod.replica
+                    .hellos(self.now)
+                    .into_iter()
+                    .map(|to| (pod.address, to)),
+            );
+        }
+        hellos.retain(|_| self.defect != Some(Defect::NoHellos));
+        for (from, to) in hellos {
+            if let Some(pod) = self.pods.iter_mut().find(|it| it.address == to) {
+                self.hellos += usize::from(!pod.replica.contains(from));
+                pod.learned.insert(from, self.now + LEARNED_TIMEOUT);
+            }
+        }
+    }
+
+    /// No pod that runs may send an unencrypted packet to another one.
+    fn check(&self) -> Result<(), String> {
+        let runs = |pod: &&Pod| match self.defect {
+            Some(Defect::NoBarrier) => pod.replica.items().is_some(),
+            _ => pod.replica.is_admitted(),
+        };
+        for from in self.pods.iter().filter(runs) {
+            for to in self.pods.iter().filter(runs) {
+                let is_learned = from
+                    .learned
+                    .get(&to.address)
+                    .is_some_and(|until| self.now < *until);
+                if from.address != to.address && !is_learned && !from.replica.contains(to.address) {
+                    return Err(format!(
+                        "{} sends unencrypted to {}",
+                        from.address, to.address
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+}

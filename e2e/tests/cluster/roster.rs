@@ -1,0 +1,194 @@
+//! The rule `between: Members`, with sidecars and members on nodes in one group.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use e2e::cluster::{Cluster, ClusterWatch, Namespace, group, member_pod, pod_network};
+use serde_json::{Value, json};
+
+use crate::NODES;
+use crate::node_members::nodes_labelled;
+
+const LIMIT: Duration = Duration::from_secs(400);
+const FRONT: &str = "e2e-roster-front";
+const BACK: &str = "e2e-roster-back";
+/// Only members use this port, so the capture can check it before their addresses are known.
+const MEMBERS_PORT: u16 = 7391;
+
+/// Returns a pod that answers by HTTP at port 8080 and echoes UDP.
+fn server(name: &str, group: &str, node: &str) -> String {
+    let script = format!("probe udp-serve {MEMBERS_PORT} & exec probe tcp-serve 8080");
+    let pod = member_pod(name, group, node, &["sh", "-c", &script], "");
+    pod.replace("labels: {", "labels: { role: server,")
+}
+
+fn service(name: &str, selector: &Value, more: &Value) -> String {
+    let mut spec = more.clone();
+    spec["selector"] = selector.clone();
+    spec["ports"] = json!([{ "port": 80, "targetPort": 8080 }]);
+    json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": name }, "spec": spec })
+        .to_string()
+}
+
+fn probe(space: &Namespace<'_>, pod: &str, arguments: &[&str]) -> Result<Value> {
+    let command = [&["probe"], arguments].concat();
+    Ok(serde_json::from_str(&space.cluster.exec(
+        &space.name,
+        pod,
+        "main",
+        &command,
+    )?)?)
+}
+
+/// Sends 60 requests, and returns the names of the pods that answered.
+fn answering(space: &Namespace<'_>, pod: &str, to: &str) -> Result<Vec<String>> {
+    let result = probe(space, pod, &["tcp-get", to, "60"])?;
+    ensure!(result["failed"] == 0, "{pod} to {to}: {result}");
+    let hosts = result["hosts"].as_object().into_iter().flatten();
+    Ok(hosts.map(|(name, _)| name.clone()).collect())
+}
+
+/// Waits until exactly `expected` answer. Services, name servers and kube-proxy follow pods with a delay.
+fn wait_for_answers(space: &Namespace<'_>, pod: &str, to: &str, expected: &[&str]) {
+    Cluster::wait_for(&format!("answers from {to}"), LIMIT, || {
+        let first = probe(space, pod, &["tcp-get", to, "1"])?;
+        ensure!(first["failed"] == 0, "{first}");
+        let found = answering(space, pod, to)?;
+        ensure!(found == expected, "{found:?}");
+        Ok(Some(()))
+    })
+    .expect("answers");
+}
+
+#[test]
+#[ignore = "needs a cluster"]
+fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on() {
+    let cluster = Cluster::running().expect("a cluster");
+    let [front, back] =
+        [FRONT, BACK].map(|name| Namespace::new(&cluster, name).expect("a namespace"));
+    let networks = format!("source: {0}, destination: {0}", pod_network());
+    let allowed =
+        format!("groupID: 100\n  allowedNamespaces: {{ from: Selector, names: [{BACK}] }}");
+    let objects = group("wan", 1).replace(&networks, "between: Members");
+    front
+        .apply(&objects.replace("groupID: 100", &allowed))
+        .expect("applied");
+    let member = json!({
+        "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember", "metadata": { "name": "wan" },
+        "spec": {
+            "groupRef": { "name": "wan", "namespace": FRONT },
+            "podSelector": { "matchLabels": { "app.kubernetes.io/part-of": "wan" } },
+            "placement": "Node",
+        },
+    });
+    back.apply(&member.to_string()).expect("applied");
+    nodes_labelled(&back);
+    front.group_ready("wan", LIMIT).expect("key servers");
+
+    let pods = [
+        (&front, "client", "wan", NODES[0]),
+        (&back, "far", "wan", NODES[1]),
+        (&back, "near", "wan", NODES[0]),
+        (&back, "outsider", "none", NODES[1]),
+    ];
+    for (space, name, group, node) in pods {
+        let apply = || space.apply(&server(name, group, node)).map(Some);
+        Cluster::wait_for("the pod to be admitted", LIMIT, apply).expect("admitted");
+    }
+    let [client, far, near, outsider] =
+        pods.map(|(space, name, ..)| space.pod_ready(name, LIMIT).expect("ready"));
+    let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
+    watch.protect([client, far, near]);
+    watch.protect_port(MEMBERS_PORT);
+
+    // The Services are created while the capture runs, and are used at once.
+    let (all, one) = (json!({ "role": "server" }), json!({ "app": "far" }));
+    for (name, selector, more) in [
+        ("mixed", &all, json!({})),
+        ("local", &all, json!({ "internalTrafficPolicy": "Local" })),
+        ("sticky", &all, json!({ "sessionAffinity": "ClientIP" })),
+        ("public", &one, json!({ "type": "NodePort" })),
+    ] {
+        back.apply(&service(name, selector, &more))
+            .expect("applied");
+    }
+    front
+        .apply(&server("reference", "none", NODES[0]))
+        .expect("applied");
+    front.pod_ready("reference", LIMIT).expect("ready");
+    let node_port =
+        back.json(&["service", "public"]).expect("a Service")["spec"]["ports"][0]["nodePort"]
+            .clone();
+    let node_ports = ["near", "far"].map(|pod| {
+        let node = back.json(&["pod", pod]).expect("a pod")["status"]["hostIP"].clone();
+        format!("{}:{node_port}", node.as_str().expect("an address"))
+    });
+    // A member gets the same answers as a pod without getvpn on the same node.
+    for pod in ["client", "reference"] {
+        wait_for_answers(
+            &front,
+            pod,
+            &format!("mixed.{BACK}:80"),
+            &["far", "near", "outsider"],
+        );
+        wait_for_answers(&front, pod, &format!("local.{BACK}:80"), &["near"]);
+        for node_port in &node_ports {
+            wait_for_answers(&front, pod, node_port, &["far"]);
+        }
+        Cluster::wait_for("one endpoint for a client with affinity", LIMIT, || {
+            Ok((answering(&front, pod, &format!("sticky.{BACK}:80"))?.len() == 1).then_some(()))
+        })
+        .expect("affinity");
+    }
+    wait_for_answers(&back, "outsider", &format!("{client}:8080"), &["client"]);
+    wait_for_answers(&back, "far", &format!("{outsider}:8080"), &["outsider"]);
+
+    // New pods send from their first instruction, and their datagrams are answered.
+    let stream =
+        |to: IpAddr| format!("probe udp-stream {to}:{MEMBERS_PORT} 20 1; exec sleep 86400");
+    let new = [
+        (&front, "new-sidecar", near),
+        (&back, "new-on-node", client),
+    ];
+    for (space, name, to) in new {
+        space
+            .apply(&member_pod(
+                name,
+                "wan",
+                NODES[1],
+                &["sh", "-c", &stream(to)],
+                "",
+            ))
+            .expect("applied");
+    }
+    for (space, name, _) in new {
+        let result: Value = Cluster::wait_for("the result of a new pod", LIMIT, || {
+            Ok(serde_json::from_str(&space.kubectl(&["logs", name, "-c", "main"])?).ok())
+        })
+        .expect("a result");
+        // On a busy machine the last answers may come too late to be counted.
+        assert!(result["received"].as_u64() > Some(0), "{name}: {result}");
+    }
+
+    // These datagrams fit the pod's interface and are too large for the TUN device. The first one reveals the path's MTU.
+    Cluster::wait_for("large datagrams", LIMIT, || {
+        let result = probe(
+            &front,
+            "client",
+            &[
+                "udp-stream",
+                &format!("{far}:{MEMBERS_PORT}"),
+                "20",
+                "1",
+                "1460",
+            ],
+        )?;
+        ensure!(result["lost"] == 0, "{result}");
+        Ok(Some(()))
+    })
+    .expect("delivered");
+
+    let seen = watch.finish().expect("a whole capture");
+    assert!(seen.esp > 500 && seen.clear == 0, "{seen:?}");
+}

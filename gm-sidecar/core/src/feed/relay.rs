@@ -1,0 +1,119 @@
+//! Passes the operator's stream of one group on to the members of a node.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crds::feed::{Join, Line, Publisher, Request, Response, Update, encode};
+
+/// A message that a [`Relay`] wants to send.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Output {
+    /// To the member with this ID.
+    Member(u64, Line),
+    /// To the operator. The caller drops it while there is no connection.
+    Operator(Request),
+}
+
+/// The relay of one group. It acknowledges a message once all of its members have.
+#[derive(Debug, Default)]
+pub struct Relay {
+    publisher: Publisher,
+    /// The pods that have joined, by subscriber.
+    pods: BTreeMap<u64, Join>,
+    /// The local numbers of the operator's messages that are not acknowledged yet.
+    unacknowledged: VecDeque<u64>,
+    /// The number of the last message at the previous heartbeat.
+    heartbeat: u64,
+    outputs: Vec<Output>,
+}
+
+impl Relay {
+    pub fn subscribe(&mut self, id: u64) {
+        let snapshot = self.publisher.subscribe(id);
+        self.outputs
+            .extend(snapshot.map(|line| Output::Member(id, line)));
+    }
+
+    pub fn unsubscribe(&mut self, id: u64) {
+        self.publisher.unsubscribe(id);
+        if let Some(Join { pod, .. }) = self.pods.remove(&id)
+            && self.pods.values().all(|other| other.pod != pod)
+        {
+            self.outputs.push(Output::Operator(Request::Leave(pod)));
+        }
+        self.acknowledge();
+    }
+
+    /// Handles a message of a member.
+    pub fn handle_request(&mut self, id: u64, request: Request) {
+        match request {
+            Request::Ack => {
+                self.publisher.ack(id);
+                self.acknowledge();
+            }
+            Request::Join(join) => {
+                self.pods.insert(id, join.clone());
+                self.outputs.push(Output::Operator(Request::Join(join)));
+            }
+            // A member leaves by closing its stream.
+            Request::Leave(_) => {}
+        }
+    }
+
+    /// Starts over on a new connection to the operator.
+    pub fn handle_connect(&mut self) {
+        self.unacknowledged.clear();
+        let joins = self.pods.values().cloned().map(Request::Join);
+        self.outputs.extend(joins.map(Output::Operator));
+    }
+
+    /// Handles a message of the operator.
+    pub fn handle_response(&mut self, response: Response) {
+        let line = match response {
+            Response::Snapshot(items) => Some(self.publisher.reset(items)),
+            Response::Update(update) => self.publisher.update(update),
+            Response::Admitted {
+                ref pod,
+                ref behind,
+            } => {
+                for (id, join) in self.pods.iter_mut().filter(|(_, join)| join.pod == *pod) {
+                    join.confirmed = behind.is_empty();
+                    self.outputs.push(Output::Member(*id, encode(&response)));
+                }
+                None
+            }
+        };
+        if let Some(line) = line {
+            self.broadcast(&line);
+            self.unacknowledged.push_back(self.publisher.sequence());
+            self.acknowledge();
+        }
+    }
+
+    /// Keeps the members' streams open if the operator has sent nothing since the previous call.
+    pub fn heartbeat(&mut self) {
+        if self.heartbeat == self.publisher.sequence()
+            && let Some(line) = self.publisher.update(Update::default())
+        {
+            self.broadcast(&line);
+        }
+        self.heartbeat = self.publisher.sequence();
+    }
+
+    pub fn take_outputs(&mut self) -> Vec<Output> {
+        std::mem::take(&mut self.outputs)
+    }
+
+    fn broadcast(&mut self, line: &Line) {
+        let all = self.publisher.subscribers();
+        self.outputs
+            .extend(all.map(|id| Output::Member(id, line.clone())));
+    }
+
+    fn acknowledge(&mut self) {
+        let applied = self.pods.keys().map(|id| self.publisher.applied(*id)).min();
+        let is_applied = |sequence: &mut u64| applied.is_none_or(|applied| *sequence <= applied);
+        while self.unacknowledged.pop_front_if(is_applied).is_some() {
+            self.outputs.push(Output::Operator(Request::Ack));
+        }
+    }
+}

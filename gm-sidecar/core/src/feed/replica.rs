@@ -1,0 +1,162 @@
+//! A member's copy of the feed of one group, and the rules that keep the roster safe.
+//!
+//! 1. A new pod knows the older ones: it starts only after it has applied the feed up to its own entry.
+//! 2. The older ones know the new pod: the operator waits for their acknowledgements, and names those that are behind. The pod
+//!    sends each of these a hello, and repeats it until they have caught up.
+//! 3. An authentic packet adds its source to the roster for [`LEARNED_TIMEOUT`]. A hello is such a packet. The kernel does this.
+//! 4. Silence never removes an address. A snapshot does so only after a delay, because a new leader may not know every pod yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use crds::feed::{Items, Response};
+
+/// The UDP port of hellos. The receiver drops them after it has learned their source.
+pub const HELLO_PORT: u16 = 10_849;
+
+/// How long a member treats the source of an authentic packet as a member, although its roster lacks the address.
+pub const LEARNED_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A new pod sends this many rounds of hellos before it starts.
+const FIRST_ROUNDS: u8 = 3;
+const FIRST_INTERVAL: Duration = Duration::from_millis(50);
+/// The interval of later rounds. Several may be lost within [`LEARNED_TIMEOUT`].
+const HELLO_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long an address stays on the roster after a snapshot lacked it.
+const SNAPSHOT_GRACE: Duration = Duration::from_secs(15);
+
+/// The state of one group.
+#[derive(Debug, Default)]
+pub struct Replica {
+    items: Option<Items>,
+    /// Addresses that a snapshot lacked, and when they expire.
+    retained: BTreeMap<IpAddr, Instant>,
+    /// The members that may not know this pod. `None` until the operator has admitted it.
+    behind: Option<Vec<IpAddr>>,
+    rounds: u8,
+    next_round: Option<Instant>,
+}
+
+/// The parts of a replica that a message changed.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Changes {
+    /// Whether anything may have changed, regardless of the other fields.
+    pub everything: bool,
+    /// Addresses that joined or left the roster.
+    pub members: BTreeSet<IpAddr>,
+    /// Keys of ports.
+    pub ports: BTreeSet<String>,
+    /// Whether the nodes, the Service networks or the passed addresses changed.
+    pub addresses: bool,
+}
+
+impl Changes {
+    pub fn everything() -> Self {
+        Self {
+            everything: true,
+            ..Self::default()
+        }
+    }
+}
+
+impl Replica {
+    /// Applies a message. If it returns changes, the caller writes them to the kernel and then acknowledges the message.
+    pub fn handle(&mut self, response: Response, now: Instant) -> Option<Changes> {
+        match response {
+            Response::Snapshot(items) => {
+                let old = self.items.take().unwrap_or_default();
+                self.retained.retain(|it, _| !items.members.contains(it));
+                let missing = old.members.difference(&items.members);
+                self.retained
+                    .extend(missing.map(|address| (*address, now + SNAPSHOT_GRACE)));
+                self.items = Some(items);
+                Some(Changes::everything())
+            }
+            Response::Update(update) => {
+                self.items.as_mut()?.apply(&update);
+                let mut changes = Changes::default();
+                for items in [update.remove, update.add] {
+                    changes.addresses |= !(items.nodes.is_empty()
+                        && items.service_networks.is_empty()
+                        && items.passed.is_empty());
+                    changes.members.extend(items.members);
+                    changes.ports.extend(items.ports.into_keys());
+                }
+                self.retained.retain(|it, _| !changes.members.contains(it));
+                Some(changes)
+            }
+            Response::Admitted { behind, .. } => {
+                if behind.is_empty() {
+                    self.rounds = FIRST_ROUNDS;
+                }
+                self.next_round = (!behind.is_empty()).then_some(self.next_round.unwrap_or(now));
+                self.behind = Some(behind);
+                None
+            }
+        }
+    }
+
+    /// Returns the state, once a snapshot has arrived.
+    pub fn items(&self) -> Option<&Items> {
+        self.items.as_ref()
+    }
+
+    /// Returns the addresses on the roster.
+    pub fn members(&self) -> impl Iterator<Item = IpAddr> {
+        let listed = self.items.iter().flat_map(|items| &items.members);
+        listed.chain(self.retained.keys()).copied()
+    }
+
+    pub fn contains(&self, address: IpAddr) -> bool {
+        let items = self.items.as_ref();
+        items.is_some_and(|it| it.members.contains(&address))
+            || self.retained.contains_key(&address)
+    }
+
+    /// Returns whether the pod may start: every member has confirmed that it knows the pod, or has been sent hellos.
+    pub fn is_admitted(&self) -> bool {
+        self.rounds >= FIRST_ROUNDS
+    }
+
+    /// Returns whether every member has confirmed that it knows the pod.
+    pub fn is_confirmed(&self) -> bool {
+        self.behind.as_ref().is_some_and(Vec::is_empty)
+    }
+
+    /// Removes the addresses whose delay is over.
+    pub fn expire(&mut self, now: Instant) -> Changes {
+        let expired = self.retained.extract_if(.., |_, until| *until <= now);
+        Changes {
+            members: expired.map(|(address, _)| address).collect(),
+            ..Changes::default()
+        }
+    }
+
+    /// Returns when [`Self::expire`] is due.
+    pub fn next_expiry(&self) -> Option<Instant> {
+        self.retained.values().min().copied()
+    }
+
+    /// Returns the members to send a hello to now. Call it only while the member can encrypt.
+    pub fn hellos(&mut self, now: Instant) -> Vec<IpAddr> {
+        if self.next_round.is_none_or(|due| due > now) {
+            return Vec::new();
+        }
+        self.rounds = self.rounds.saturating_add(1);
+        let interval = if self.is_admitted() {
+            HELLO_INTERVAL
+        } else {
+            FIRST_INTERVAL
+        };
+        self.next_round = Some(now + interval);
+        let behind = self.behind.iter().flatten().copied();
+        behind.filter(|address| self.contains(*address)).collect()
+    }
+
+    /// Returns when [`Self::hellos`] is due.
+    pub fn next_hello(&self) -> Option<Instant> {
+        self.next_round
+    }
+}

@@ -1,0 +1,196 @@
+//! Selects the endpoints to which a pod translates each address of a Service.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::net::{IpAddr, SocketAddr};
+
+use crds::feed::{Frontend, Items, Port, Settings};
+use crds::services::{EndpointState, ServiceProtocol};
+
+use crate::ip::Family;
+
+/// The destination of a packet that is translated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Target {
+    pub family: Family,
+    /// `None` stands for the addresses of all nodes.
+    pub address: Option<IpAddr>,
+    pub protocol: ServiceProtocol,
+    pub port: u16,
+}
+
+/// A change of one target. An empty list refuses connections, and `None` leaves them to the node.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Change {
+    pub target: Target,
+    pub before: Option<Vec<SocketAddr>>,
+    pub after: Option<Vec<SocketAddr>>,
+    /// If set, UDP flows to the target that lead to none of these endpoints must be translated again.
+    pub keep_flows: Option<BTreeSet<SocketAddr>>,
+}
+
+/// The current translations of a pod.
+#[derive(Debug, Default)]
+pub struct Translations {
+    /// Distinguishes this pod from others when it selects an endpoint for session affinity.
+    seed: String,
+    entries: BTreeMap<Target, Entry>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    /// The key of the port that the target belongs to.
+    port: String,
+    /// The endpoints for new connections. Each keeps its index if possible, because the kernel looks it up by that.
+    slots: Vec<SocketAddr>,
+    /// The endpoints that existing flows may keep. Empty for protocols other than UDP.
+    serving: BTreeSet<SocketAddr>,
+}
+
+impl Translations {
+    pub fn new(seed: String) -> Self {
+        Self {
+            seed,
+            entries: BTreeMap::new(),
+        }
+    }
+
+    /// Returns all targets with their endpoints.
+    pub fn iter(&self) -> impl Iterator<Item = (Target, &[SocketAddr])> {
+        let entries = self.entries.iter();
+        entries.map(|(target, entry)| (*target, entry.slots.as_slice()))
+    }
+
+    /// Follows the ports of `sources`, and selects endpoints again for the keys that `has_changed`. If several ports have the
+    /// same target, the first one gets it.
+    pub fn update(
+        &mut self,
+        sources: &[&Items],
+        settings: &Settings,
+        has_changed: impl Fn(&str) -> bool,
+    ) -> Vec<Change> {
+        let mut wanted = BTreeMap::new();
+        for (key, port) in sources.iter().flat_map(|items| &items.ports) {
+            for (target, frontend) in targets(port, settings) {
+                wanted.entry(target).or_insert((key, port, frontend));
+            }
+        }
+        let removed = self
+            .entries
+            .extract_if(.., |it, _| !wanted.contains_key(it));
+        let mut changes: Vec<Change> = removed
+            .map(|(target, entry)| Change {
+                target,
+                before: Some(entry.slots),
+                after: None,
+                keep_flows: (target.protocol == ServiceProtocol::Udp).then(BTreeSet::new),
+            })
+            .collect();
+        for (target, (key, port, frontend)) in wanted {
+            let old = self.entries.get(&target);
+            if old.is_some_and(|old| old.port == *key) && !has_changed(key) {
+                continue;
+            }
+            let old_slots = old.map_or(&[][..], |old| &old.slots);
+            let (mut eligible, serving) = select(target, port, frontend, settings);
+            if frontend.affinity {
+                eligible = self.preferred(&eligible, old_slots).into_iter().collect();
+            }
+            let slots = assign(old_slots, eligible);
+            let lost_flows = old.is_none_or(|old| !old.serving.is_subset(&serving));
+            let keep_flows =
+                (target.protocol == ServiceProtocol::Udp && lost_flows).then(|| serving.clone());
+            let entry = Entry {
+                port: key.clone(),
+                slots: slots.clone(),
+                serving,
+            };
+            let before = self.entries.insert(target, entry).map(|old| old.slots);
+            if before.as_ref() != Some(&slots) || keep_flows.is_some() {
+                changes.push(Change {
+                    target,
+                    before,
+                    after: Some(slots),
+                    keep_flows,
+                });
+            }
+        }
+        changes
+    }
+
+    /// Returns the endpoint for session affinity: the current one while it is eligible, else one by rendezvous hashing.
+    fn preferred(
+        &self,
+        eligible: &BTreeSet<SocketAddr>,
+        current: &[SocketAddr],
+    ) -> Option<SocketAddr> {
+        let hasher = BuildHasherDefault::<DefaultHasher>::new();
+        let rank = |it: &&SocketAddr| (current == [**it], hasher.hash_one((&self.seed, it.ip())));
+        eligible.iter().max_by_key(rank).copied()
+    }
+}
+
+/// Returns the targets of `port` that the pod translates.
+fn targets<'a>(
+    port: &'a Port,
+    settings: &'a Settings,
+) -> impl Iterator<Item = (Target, &'a Frontend)> {
+    let own = || {
+        let all = port.frontends.iter();
+        all.filter(|it| {
+            it.namespace
+                .as_ref()
+                .is_none_or(|name| *name == settings.namespace)
+        })
+    };
+    let mut optional = own().filter(|it| it.optional).filter_map(|it| it.address);
+    let is_left = optional.any(|address| settings.left_to_node.contains(&address));
+    own().filter(move |_| !is_left).flat_map(|frontend| {
+        let has_family =
+            |family: &Family| frontend.address.is_none_or(|it| Family::of(it) == *family);
+        let families = [Family::V4, Family::V6].into_iter().filter(has_family);
+        families.map(move |family| {
+            let target = Target {
+                family,
+                address: frontend.address,
+                protocol: frontend.protocol,
+                port: frontend.port,
+            };
+            (target, frontend)
+        })
+    })
+}
+
+/// Returns the endpoints for new connections, and those that UDP flows may keep. Terminating endpoints get new connections only
+/// if no endpoint is ready.
+fn select(
+    target: Target,
+    port: &Port,
+    frontend: &Frontend,
+    settings: &Settings,
+) -> (BTreeSet<SocketAddr>, BTreeSet<SocketAddr>) {
+    let mut near = port.endpoints_for(frontend.local, &settings.node, settings.zone.as_deref());
+    near.retain(|endpoint| Family::of(endpoint.address.ip()) == target.family);
+    let any_ready = near.iter().any(|it| it.state == EndpointState::Ready);
+    let eligible = near
+        .iter()
+        .filter(|it| !any_ready || it.state == EndpointState::Ready);
+    let serving = near
+        .iter()
+        .filter(|_| target.protocol == ServiceProtocol::Udp);
+    (
+        eligible.map(|it| it.address).collect(),
+        serving.map(|it| it.address).collect(),
+    )
+}
+
+/// Orders `endpoints` so that as few as possible have another index than in `old`.
+fn assign(old: &[SocketAddr], mut endpoints: BTreeSet<SocketAddr>) -> Vec<SocketAddr> {
+    let kept: Vec<Option<SocketAddr>> = (0..endpoints.len())
+        .map(|index| endpoints.take(old.get(index)?))
+        .collect();
+    let filled = kept
+        .into_iter()
+        .map(|it| it.or_else(|| endpoints.pop_first()));
+    filled.flatten().collect()
+}

@@ -1,0 +1,194 @@
+//! Changes of the elements of nftables sets and maps.
+//!
+//! Running `nft` takes milliseconds, and longer the more elements a table has. So small changes go to the kernel over netlink.
+
+use std::fmt::{self, Write as _};
+use std::io;
+use std::net::IpAddr;
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
+use netlink_packet_netfilter::nftables::{
+    DataAttribute, ListAttribute, NfTablesMessage, SetElementAttribute, SetElementList,
+    SetElementMessage, Verdict, VerdictAttribute,
+};
+use netlink_packet_netfilter::none::ControlMessage;
+use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
+use netlink_sys::Socket;
+
+use crate::netlink;
+
+/// `NFNL_SUBSYS_NFTABLES`, which the first and the last message of a batch name.
+const NFTABLES: u16 = 10;
+
+/// One part of a key or a value.
+#[derive(Clone, Copy)]
+pub(crate) enum Field {
+    Address(IpAddr),
+    Protocol(u8),
+    Port(u16),
+    /// A number from `numgen`.
+    Index(u32),
+}
+
+/// The value of an element.
+pub(crate) enum Value {
+    /// The element belongs to a set.
+    None,
+    Fields(Vec<Field>),
+    /// The name of a chain.
+    Goto(String),
+}
+
+struct Operation {
+    set: String,
+    key: Vec<Field>,
+    /// `None` deletes the element.
+    value: Option<Value>,
+}
+
+/// Changes that take effect together.
+#[derive(Default)]
+pub(crate) struct Batch(Vec<Operation>);
+
+impl Batch {
+    /// Adds an element. It may exist already, with the same value.
+    pub(crate) fn add(&mut self, set: String, key: Vec<Field>, value: Value) {
+        let value = Some(value);
+        self.0.push(Operation { set, key, value });
+    }
+
+    /// Deletes an element, which must exist.
+    pub(crate) fn delete(&mut self, set: String, key: Vec<Field>) {
+        let value = None;
+        self.0.push(Operation { set, key, value });
+    }
+
+    /// Adds `address` to the set `NAME_ipv4` or `NAME_ipv6`, or deletes it. It does not matter whether the set contains it.
+    pub(crate) fn set_address(&mut self, name: &str, address: IpAddr, present: bool) {
+        let version = if address.is_ipv4() { 4 } else { 6 };
+        let (set, key) = (
+            format!("{name}_ipv{version}"),
+            vec![Field::Address(address)],
+        );
+        self.add(set.clone(), key.clone(), Value::None);
+        if !present {
+            self.delete(set, key);
+        }
+    }
+
+    /// Returns the additions as commands for `nft`.
+    pub(crate) fn commands(mut self, table: &str) -> String {
+        self.0.sort_by(|a, b| a.set.cmp(&b.set));
+        let mut text = String::new();
+        for same in self.0.chunk_by(|a, b| a.set == b.set) {
+            let elements = same.iter().filter_map(|it| {
+                let key = joined(&it.key);
+                Some(match it.value.as_ref()? {
+                    Value::None => key,
+                    Value::Fields(fields) => format!("{key} : {}", joined(fields)),
+                    Value::Goto(chain) => format!("{key} : goto {chain}"),
+                })
+            });
+            let elements = elements.collect::<Vec<_>>().join(", ");
+            let set = same.first().map_or("", |it| &it.set);
+            let _ = writeln!(text, "add element inet {table} {set} {{ {elements} }}");
+        }
+        text
+    }
+}
+
+impl fmt::Display for Field {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => address.fmt(formatter),
+            Self::Protocol(number) => number.fmt(formatter),
+            Self::Port(number) => number.fmt(formatter),
+            Self::Index(number) => number.fmt(formatter),
+        }
+    }
+}
+
+fn joined(fields: &[Field]) -> String {
+    let fields: Vec<String> = fields.iter().map(Field::to_string).collect();
+    fields.join(" . ")
+}
+
+/// Encodes fields as the kernel has them in its registers: each starts at a multiple of four bytes.
+fn encoded(fields: &[Field]) -> DataAttribute {
+    let mut bytes = Vec::new();
+    for field in fields {
+        match *field {
+            Field::Address(IpAddr::V4(address)) => bytes.extend(address.octets()),
+            Field::Address(IpAddr::V6(address)) => bytes.extend(address.octets()),
+            Field::Protocol(number) => bytes.push(number),
+            Field::Port(number) => bytes.extend(number.to_be_bytes()),
+            Field::Index(number) => bytes.extend(number.to_ne_bytes()),
+        }
+        bytes.resize(bytes.len().next_multiple_of(4), 0);
+    }
+    DataAttribute::Value(bytes)
+}
+
+impl Operation {
+    fn message(self, table: &str) -> NetfilterMessage {
+        let deletes = self.value.is_none();
+        let data = match self.value {
+            None | Some(Value::None) => None,
+            Some(Value::Fields(fields)) => Some(encoded(&fields)),
+            Some(Value::Goto(chain)) => Some(DataAttribute::Verdict(vec![
+                VerdictAttribute::Code(Verdict::Goto),
+                VerdictAttribute::Chain(chain),
+            ])),
+        };
+        let mut element = vec![SetElementAttribute::Key(encoded(&self.key))];
+        element.extend(data.map(SetElementAttribute::Data));
+        let attributes = vec![
+            SetElementList::Table(table.to_owned()),
+            SetElementList::Set(self.set),
+            SetElementList::Elements(vec![ListAttribute::Element(element)]),
+        ];
+        let message = match deletes {
+            true => NfTablesMessage::DeleteSetElement(SetElementMessage { attributes }),
+            false => NfTablesMessage::NewSetElement(SetElementMessage { attributes }),
+        };
+        NetfilterMessage::new(
+            NetfilterHeader::new(NetfilterProtoFamily::Inet, 0, 0),
+            message,
+        )
+    }
+}
+
+/// Sends batches. It keeps its socket, because closing one after a deletion blocks for milliseconds.
+#[derive(Default)]
+pub(crate) struct Writer(Option<Socket>);
+
+impl Writer {
+    /// Applies all of `batch` to `table`, or nothing. Fails for a batch that exceeds the socket's buffer.
+    pub(crate) fn commit(&mut self, table: &str, batch: Batch) -> io::Result<()> {
+        let Some(last) = batch.0.len().checked_sub(1) else {
+            return Ok(());
+        };
+        let control = |message| {
+            let header = NetfilterHeader::new(NetfilterProtoFamily::Unspec, 0, NFTABLES);
+            netlink::encode(NetfilterMessage::new(header, message), 0)
+        };
+        let mut bytes = control(ControlMessage::BatchBegin);
+        for (index, operation) in batch.0.into_iter().enumerate() {
+            let create = if operation.value.is_some() {
+                NLM_F_CREATE
+            } else {
+                0
+            };
+            // The kernel reports every error before it acknowledges the last message.
+            let ack = if index == last { NLM_F_ACK } else { 0 };
+            bytes.extend(netlink::encode(operation.message(table), create | ack));
+        }
+        bytes.extend(control(ControlMessage::BatchEnd));
+        // After an error the socket is dropped, along with any further responses.
+        let socket = self.0.take().map_or_else(super::connect, Ok)?;
+        socket.send(&bytes, 0)?;
+        netlink::receive::<NetfilterMessage>(&socket, drop)?;
+        self.0 = Some(socket);
+        Ok(())
+    }
+}

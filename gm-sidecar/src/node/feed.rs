@@ -1,0 +1,161 @@
+//! Relays the operator's feeds to the members of this node, with one subscription for each group.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::os::unix::net::UnixListener;
+use std::path::Path;
+use std::sync::{Arc, Mutex, Weak};
+
+use crds::feed::{HEARTBEAT_INTERVAL, IDLE_TIMEOUT, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode};
+use crds::pod as place;
+use gm_core::feed::{Output, Relay};
+use runtime::{json_lines, lock};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::net::UnixStream;
+use tokio::task::JoinSet;
+
+use crate::pod::Trust;
+use crate::pod::feed::reconnect;
+use crate::pod::operator::Operator;
+
+/// A relay with the queues of its streams.
+#[derive(Default)]
+struct Streams {
+    relay: Relay,
+    operator: Option<json_lines::Sender>,
+    members: BTreeMap<u64, json_lines::Sender>,
+}
+
+/// The relay of one group. The members' tasks own it, so the subscription ends with the last member.
+struct Group {
+    streams: Arc<Mutex<Streams>>,
+    _tasks: JoinSet<()>,
+}
+
+/// Changes a relay and queues its messages. A stream whose queue is full is closed, and its peer connects again.
+fn drive(streams: &Mutex<Streams>, change: impl FnOnce(&mut Streams)) {
+    let mut streams = lock(streams);
+    change(&mut streams);
+    for output in streams.relay.take_outputs() {
+        match output {
+            Output::Operator(request) => {
+                streams
+                    .operator
+                    .take_if(|it| it.try_send(encode(&request)).is_err());
+            }
+            Output::Member(id, line) => {
+                if streams
+                    .members
+                    .get(&id)
+                    .is_some_and(|it| it.try_send(line).is_err())
+                {
+                    streams.members.remove(&id);
+                }
+            }
+        }
+    }
+}
+
+/// Serves the members that connect to `listener`.
+pub(super) fn serve(listener: UnixListener) -> io::Result<()> {
+    listener.set_nonblocking(true)?;
+    crate::executor()?.block_on(async {
+        let listener = tokio::net::UnixListener::from_std(listener)?;
+        let groups = Arc::<Mutex<BTreeMap<String, Weak<Group>>>>::default();
+        for id in 0.. {
+            let (stream, _) = listener.accept().await?;
+            let groups = Arc::clone(&groups);
+            tokio::spawn(async move {
+                if let Err(error) = serve_member(id, stream, &groups).await {
+                    tracing::debug!(%error, "a member's feed ended");
+                }
+            });
+        }
+        Ok(())
+    })
+}
+
+async fn serve_member(
+    id: u64,
+    stream: UnixStream,
+    groups: &Mutex<BTreeMap<String, Weak<Group>>>,
+) -> io::Result<()> {
+    let (mut stream, mut name) = (BufReader::new(stream), String::new());
+    (&mut stream)
+        .take(MAX_REQUEST_BYTES)
+        .read_line(&mut name)
+        .await?;
+    let name = name.strip_suffix('\n').ok_or(io::ErrorKind::InvalidData)?;
+    let group = {
+        let mut groups = lock(groups);
+        groups.retain(|_, group| group.strong_count() > 0);
+        let running = groups.get(name).and_then(Weak::upgrade);
+        let group = running.unwrap_or_else(|| Arc::new(Group::start(name.to_owned())));
+        groups.insert(name.to_owned(), Arc::downgrade(&group));
+        group
+    };
+    let (sender, outgoing) = json_lines::channel();
+    drive(&group.streams, |it| {
+        it.members.insert(id, sender);
+        it.relay.subscribe(id);
+    });
+    let result = json_lines::exchange(
+        stream,
+        outgoing,
+        MAX_REQUEST_BYTES,
+        IDLE_TIMEOUT,
+        |request| {
+            drive(&group.streams, |it| it.relay.handle_request(id, request));
+            Ok(())
+        },
+    )
+    .await;
+    drive(&group.streams, |it| {
+        it.members.remove(&id);
+        it.relay.unsubscribe(id);
+    });
+    result
+}
+
+impl Group {
+    fn start(name: String) -> Self {
+        let (streams, mut tasks) = (Arc::<Mutex<Streams>>::default(), JoinSet::new());
+        let shared = Arc::clone(&streams);
+        tasks.spawn(async move {
+            let operator =
+                Operator::new(Path::new(place::ENROLMENT_DIRECTORY), 0, Trust::default());
+            reconnect(&name, || follow(&operator, &name, &shared)).await;
+        });
+        let shared = Arc::clone(&streams);
+        tasks.spawn(async move {
+            loop {
+                tokio::time::sleep(HEARTBEAT_INTERVAL).await;
+                drive(&shared, |it| it.relay.heartbeat());
+            }
+        });
+        Self {
+            streams,
+            _tasks: tasks,
+        }
+    }
+}
+
+async fn follow(operator: &Operator, group: &str, streams: &Mutex<Streams>) -> io::Result<()> {
+    let stream = operator.subscribe(group).await.map_err(io::Error::other)?;
+    let (sender, outgoing) = json_lines::channel();
+    drive(streams, |it| {
+        it.operator = Some(sender);
+        it.relay.handle_connect();
+    });
+    json_lines::exchange(
+        stream,
+        outgoing,
+        MAX_RESPONSE_BYTES,
+        IDLE_TIMEOUT,
+        |response| {
+            drive(streams, |it| it.relay.handle_response(response));
+            Ok(())
+        },
+    )
+    .await
+}

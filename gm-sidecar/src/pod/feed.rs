@@ -1,0 +1,162 @@
+//! A pod's subscriptions to the feeds of its groups. A sidecar connects to the operator, and a member on a node to its agent.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use crds::feed::{IDLE_TIMEOUT, Join, MAX_RESPONSE_BYTES, Request, Settings, encode};
+use runtime::json_lines;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::sync::Notify;
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::OnNode;
+use super::operator::Operator;
+use crate::tables::Tables;
+
+/// The pause before the first attempt to connect again, and the longest pause.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
+
+/// The socket on which the agent of a node relays the feeds. A member starts with a line that names the group.
+pub(crate) fn agent_socket() -> PathBuf {
+    PathBuf::from("/run/getvpn/node/feed.sock")
+}
+
+/// Calls `follow` again whenever it ends, and logs each new kind of error.
+pub(crate) async fn reconnect<F: Future<Output = io::Result<()>>>(
+    group: &str,
+    mut follow: impl FnMut() -> F,
+) {
+    let (mut backoff, mut logged) = (MIN_BACKOFF, String::new());
+    loop {
+        let started = runtime::clock::now();
+        let problem = follow()
+            .await
+            .err()
+            .map(|it| it.to_string())
+            .unwrap_or_default();
+        if runtime::clock::now() > started + IDLE_TIMEOUT {
+            (backoff, logged) = (MIN_BACKOFF, String::new());
+        }
+        if problem != logged {
+            tracing::warn!(
+                group,
+                problem,
+                "no feed from the operator; keeping the current state and retrying"
+            );
+            logged = problem;
+        }
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
+    }
+}
+
+/// The running subscriptions. Dropping this ends them.
+pub(super) struct Subscriptions {
+    tables: Tables,
+    on_node: Option<OnNode>,
+    running: BTreeMap<(u32, String), AbortHandle>,
+    tasks: JoinSet<()>,
+}
+
+impl Subscriptions {
+    pub(super) fn new(tables: Tables, on_node: Option<OnNode>) -> Self {
+        Self {
+            tables,
+            on_node,
+            running: BTreeMap::new(),
+            tasks: JoinSet::new(),
+        }
+    }
+
+    /// Starts and ends subscriptions to match `settings`.
+    pub(super) fn update(&mut self, settings: Option<&Settings>, operator: &Operator) {
+        self.tables.follow(settings.cloned());
+        let mut old = std::mem::take(&mut self.running);
+        for group in settings.iter().flat_map(|it| &it.groups) {
+            let key = (group.group_id, group.name.clone());
+            let task = old.remove(&key).unwrap_or_else(|| {
+                let subscription = Subscription {
+                    group: group.clone(),
+                    tables: self.tables.clone(),
+                    operator: operator.clone(),
+                    on_node: self.on_node.clone(),
+                };
+                self.tasks.spawn(async move {
+                    reconnect(&subscription.group.name, || subscription.connect()).await;
+                })
+            });
+            self.running.insert(key, task);
+        }
+        old.values().for_each(AbortHandle::abort);
+        while self.tasks.try_join_next().is_some() {}
+    }
+
+    /// Waits until every group has sent a snapshot.
+    pub(super) async fn synchronized(&self) {
+        self.tables.synchronized().await;
+    }
+}
+
+struct Subscription {
+    group: crds::feed::Group,
+    tables: Tables,
+    operator: Operator,
+    on_node: Option<OnNode>,
+}
+
+impl Subscription {
+    async fn connect(&self) -> io::Result<()> {
+        let Some(on_node) = &self.on_node else {
+            let stream = self.operator.subscribe(&self.group.name).await;
+            return self
+                .follow(stream.map_err(io::Error::other)?, Join::default())
+                .await;
+        };
+        let mut stream = UnixStream::connect(agent_socket()).await?;
+        stream
+            .write_all(format!("{}\n", self.group.name).as_bytes())
+            .await?;
+        let addresses = on_node.addresses.split(',');
+        let join = Join {
+            pod: on_node.pod.uid.clone(),
+            addresses: addresses.filter_map(|it| it.parse().ok()).collect(),
+            confirmed: false,
+        };
+        self.follow(stream, join).await
+    }
+
+    async fn follow(&self, stream: impl AsyncRead + AsyncWrite, join: Join) -> io::Result<()> {
+        let (sender, outgoing) = json_lines::channel();
+        let send = |request: &Request| sender.try_send(encode(request)).map_err(io::Error::other);
+        let (group_id, acknowledged) = (self.group.group_id, Notify::new());
+        let exchange = json_lines::exchange(
+            stream,
+            outgoing,
+            MAX_RESPONSE_BYTES,
+            IDLE_TIMEOUT,
+            |response| {
+                if self
+                    .tables
+                    .handle(group_id, response)
+                    .map_err(io::Error::other)?
+                {
+                    send(&Request::Ack)?;
+                    acknowledged.notify_one();
+                }
+                Ok(())
+            },
+        );
+        // Acknowledgements count for a pod once it has joined, so it joins only when the kernel follows this stream.
+        let join = async {
+            acknowledged.notified().await;
+            self.tables.started().await;
+            let confirmed = self.tables.is_confirmed(group_id);
+            send(&Request::Join(Join { confirmed, ..join }))
+        };
+        tokio::try_join!(exchange, join).map(drop)
+    }
+}

@@ -1,0 +1,58 @@
+//! Makes the kernel translate a connection again when its Service has changed.
+//!
+//! The kernel consults the rules only for the first packet of a connection. A UDP client that keeps sending would keep an endpoint
+//! that is gone, and a TCP client whose first SYN went to the node would never be translated. Established TCP connections are
+//! left alone, so that they can finish.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crds::services::ServiceProtocol;
+use gm_core::feed::{Change, Target};
+use gm_core::ip::Family;
+use netlink_packet_netfilter::conntrack::Protocol;
+
+use crate::netfilter::connections::{self, Packets};
+
+/// Removes the connections that `changes` have made stale from the connection tracking table.
+pub(super) fn forget_stale(changes: &[Change], nodes: &BTreeSet<IpAddr>) {
+    let relevant = changes
+        .iter()
+        .filter(|it| it.before.is_none() || it.keep_flows.is_some());
+    let changes: BTreeMap<Target, &Change> = relevant.map(|it| (it.target, it)).collect();
+    if changes.is_empty() {
+        return;
+    }
+    let is_stale = |sent: &Packets, reply: &Packets| {
+        let address = sent.destination?;
+        let target = Target {
+            family: Family::of(address),
+            address: Some(address),
+            protocol: match sent.protocol? {
+                Protocol::Udp => ServiceProtocol::Udp,
+                Protocol::Tcp => ServiceProtocol::Tcp,
+                _ => return None,
+            },
+            port: sent.destination_port?,
+        };
+        let node_port = Target {
+            address: None,
+            ..target
+        };
+        let at_node = || changes.get(&node_port).filter(|_| nodes.contains(&address));
+        Some(match &changes.get(&target).or_else(at_node)?.keep_flows {
+            Some(endpoints) => !endpoints.contains(&(reply.source?, reply.source_port?).into()),
+            None => !reply.seen && reply.source == sent.destination,
+        })
+    };
+    match connections::forget(|sent, reply| is_stale(sent, reply) == Some(true)) {
+        Ok(0) => {}
+        Ok(count) => tracing::info!(
+            count,
+            "connections to changed Services are translated again"
+        ),
+        Err(error) => {
+            tracing::warn!(%error, "cannot reset UDP connections to removed endpoints; they continue until they are idle");
+        }
+    }
+}

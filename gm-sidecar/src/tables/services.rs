@@ -1,0 +1,279 @@
+//! Translates Services in the pod, before encryption (ADR 8): a node cannot translate encrypted packets.
+//!
+//! The rules do not depend on the Services. A map leads from address, protocol and port to a chain, which draws a random index
+//! and looks up the endpoint in a second map. So a change of endpoints changes only elements.
+//!
+//! There is one chain for each power of two, not for each number of endpoints. With five endpoints, `pick_3` draws from 0 to 7
+//! until the index exists, and after [`ATTEMPTS`] misses from 0 to 3.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::net::{IpAddr, SocketAddr};
+
+use crds::feed::{Items, Settings};
+use crds::services::ServiceProtocol;
+use gm_core::feed::{Change, Changes, Target, Translations};
+use gm_core::ip::{Family, protocol};
+use ipnet::IpNet;
+
+use super::connections;
+use crate::guard::{GuardError, TableFamily, commit, has_table, remove_table, without, words};
+use crate::netfilter::elements::{Batch, Field, Value, Writer};
+
+/// Each attempt hits with a probability above one half, so the distribution is uneven by less than 0.1 %.
+const ATTEMPTS: usize = 10;
+
+/// The table always has chains for up to 2^4 endpoints, so that most Services can grow without new rules.
+const MIN_LEVEL: u32 = 4;
+
+/// The IP version of a target, and whether it is a node port. Each kind has its own maps and chains.
+type Kind = (Family, bool);
+
+/// Everything that the rules depend on.
+#[derive(Clone, Default, PartialEq)]
+struct Rules {
+    /// For each kind in use, the binary logarithm of the most endpoints that a target can have.
+    levels: BTreeMap<Kind, u32>,
+    service_networks: BTreeSet<IpNet>,
+}
+
+/// The table of one member.
+pub(super) struct ServiceTable {
+    name: String,
+    mark: u32,
+    translations: Translations,
+    nodes: BTreeSet<IpAddr>,
+    passed: BTreeSet<IpAddr>,
+    rules: Rules,
+    /// Whether the kernel has everything above.
+    is_current: bool,
+}
+
+pub(super) fn name(member: &str) -> String {
+    format!("getvpn_{member}_services")
+}
+
+impl ServiceTable {
+    /// `mark` is that of the member's own packets. `seed` distinguishes the pod from others.
+    pub(super) fn new(member: &str, mark: u32, seed: String) -> Self {
+        Self {
+            name: name(member),
+            mark,
+            translations: Translations::new(seed),
+            nodes: BTreeSet::new(),
+            passed: BTreeSet::new(),
+            rules: Rules::default(),
+            is_current: false,
+        }
+    }
+
+    /// Notices if another program has removed the table.
+    pub(super) fn verify(&mut self) {
+        self.is_current &=
+            self.rules == Rules::default() || has_table(TableFamily::Inet, &self.name);
+    }
+
+    /// Writes the `changes` of `sources` to the kernel. After an error, the next call writes the whole table.
+    pub(super) fn update(
+        &mut self,
+        writer: &mut Writer,
+        sources: &[&Items],
+        settings: &Settings,
+        changes: &Changes,
+    ) -> Result<(), GuardError> {
+        let mut batch = Batch::default();
+        let before = self.rules.clone();
+        if changes.everything || changes.addresses {
+            self.update_addresses(sources, &mut batch);
+        }
+        let mut changed = Vec::new();
+        if changes.everything || !changes.ports.is_empty() {
+            let has_changed = |key: &str| changes.everything || changes.ports.contains(key);
+            changed = self.translations.update(sources, settings, has_changed);
+        }
+        for Change {
+            target,
+            before,
+            after,
+            ..
+        } in &changed
+        {
+            if let Some(endpoints) = after {
+                let known = self.rules.levels.entry(kind(*target)).or_insert(MIN_LEVEL);
+                *known = level(endpoints).max(*known);
+            }
+            replace(&mut batch, *target, before.as_deref(), after.as_deref());
+        }
+        let keeps_rules = std::mem::take(&mut self.is_current) && self.rules == before;
+        let is_empty = self.rules == Rules::default();
+        if !keeps_rules || (!is_empty && writer.commit(&self.name, batch).is_err()) {
+            self.install()?;
+        }
+        self.is_current = true;
+        connections::forget_stale(&changed, &self.nodes);
+        Ok(())
+    }
+
+    fn update_addresses(&mut self, sources: &[&Items], batch: &mut Batch) {
+        let nodes = sources.iter().flat_map(|it| &it.nodes).copied().collect();
+        let complete = || sources.iter().filter(|it| !it.service_networks.is_empty());
+        // A Service is left to the node only if it leads to no member of any group.
+        let passed = complete().take(1).flat_map(|it| &it.passed).copied();
+        let passed = passed.filter(|address| complete().all(|it| it.passed.contains(address)));
+        for (set, old, new) in [
+            ("nodes", &mut self.nodes, nodes),
+            ("passed", &mut self.passed, passed.collect::<BTreeSet<_>>()),
+        ] {
+            for address in old.symmetric_difference(&new) {
+                batch.set_address(set, *address, new.contains(address));
+            }
+            *old = new;
+        }
+        let networks = complete().flat_map(|it| &it.service_networks);
+        self.rules.service_networks = networks.copied().collect();
+    }
+
+    /// Replaces the whole table in one transaction.
+    fn install(&self) -> Result<(), GuardError> {
+        if self.rules == Rules::default() {
+            return remove_table(TableFamily::Inet, &self.name);
+        }
+        let mut batch = Batch::default();
+        for (set, addresses) in [("nodes", &self.nodes), ("passed", &self.passed)] {
+            for address in addresses {
+                batch.set_address(set, *address, true);
+            }
+        }
+        for (target, endpoints) in self.translations.iter() {
+            replace(&mut batch, target, None, Some(endpoints));
+        }
+        let (name, rules) = (&self.name, self.rules.text(self.mark));
+        let (reset, elements) = (without("inet", name), batch.commands(name));
+        commit(&format!(
+            "{reset}table inet {name} {{\n{rules}}}\n{elements}"
+        ))
+    }
+}
+
+impl Rules {
+    fn text(&self, mark: u32) -> String {
+        let mut text = String::new();
+        for (_, version) in [Family::V4, Family::V6].map(words) {
+            let _ = writeln!(text, "set nodes_{version} {{ type {version}_addr; }}");
+            let _ = writeln!(text, "set passed_{version} {{ type {version}_addr; }}");
+        }
+        text.push_str("chain refuse { meta l4proto tcp reject with tcp reset; reject; }\n");
+        let mut lookups = String::new();
+        for (&(family, is_node_port), &levels) in &self.levels {
+            let ((ip, version), kind) = (words(family), prefix((family, is_node_port)));
+            let (condition, key) = match is_node_port {
+                true => (format!("{ip} daddr @nodes_{version} "), String::new()),
+                false => (String::new(), format!("{ip} daddr . ")),
+            };
+            let key = format!("{key}meta l4proto . th dport");
+            let _ = writeln!(
+                text,
+                "map {kind}_targets {{ typeof {key} : verdict; }}\n\
+                 map {kind}_endpoints {{ typeof {key} . numgen random mod 1 : {ip} daddr . th dport; }}"
+            );
+            for level in 0..=levels {
+                let attempt = format!("jump {kind}_try_{level}; ");
+                let attempts = attempt.repeat(if level < 2 { 0 } else { ATTEMPTS });
+                let last = if level < 2 { level } else { level - 1 };
+                let _ = writeln!(
+                    text,
+                    "chain {kind}_try_{level} {{ meta nfproto {version} meta l4proto {{ tcp, udp, sctp }} \
+                     dnat {ip} to {key} . numgen random mod {} map @{kind}_endpoints; }}\n\
+                     chain {kind}_pick_{level} {{ {attempts}jump {kind}_try_{last}; drop; }}",
+                    1_u64 << level
+                );
+            }
+            let _ = writeln!(lookups, "{condition}{key} vmap @{kind}_targets");
+        }
+        let mut unknown = String::new();
+        // A NAT chain turns on connection tracking, which costs time for every packet.
+        if !lookups.is_empty() {
+            let _ = writeln!(
+                text,
+                "chain translate {{ type nat hook output priority -100; policy accept;\n{lookups}}}"
+            );
+            unknown.push_str("ct state established accept\n");
+        }
+        for network in &self.service_networks {
+            let (ip, version) = words(Family::of(network.addr()));
+            let _ = writeln!(
+                unknown,
+                "{ip} daddr {network} {ip} daddr != @passed_{version} meta mark != {mark:#x} counter drop"
+            );
+        }
+        // The node may learn of a new Service before this member does, and would deliver its packets unencrypted.
+        if !self.service_networks.is_empty() {
+            let _ = writeln!(
+                text,
+                "chain unknown {{ type filter hook output priority -95; policy accept;\n{unknown}}}"
+            );
+        }
+        text
+    }
+}
+
+fn kind(target: Target) -> Kind {
+    (target.family, target.address.is_none())
+}
+
+/// Returns the start of the names of a kind's maps and chains.
+fn prefix((family, is_node_port): Kind) -> String {
+    let place = if is_node_port { "node" } else { "service" };
+    format!("{place}_{}", words(family).1)
+}
+
+fn level(endpoints: &[SocketAddr]) -> u32 {
+    endpoints.len().next_power_of_two().ilog2()
+}
+
+/// Adds the operations that turn the elements for the endpoints `before` into those for the endpoints `after`.
+fn replace(
+    batch: &mut Batch,
+    target: Target,
+    before: Option<&[SocketAddr]>,
+    after: Option<&[SocketAddr]>,
+) {
+    let kind = prefix(kind(target));
+    let number = match target.protocol {
+        ServiceProtocol::Tcp => protocol::TCP,
+        ServiceProtocol::Udp => protocol::UDP,
+        ServiceProtocol::Sctp => protocol::SCTP,
+    };
+    let key = |index: Option<u32>| {
+        let address = target.address.map(Field::Address).into_iter();
+        let rest = [Field::Protocol(number), Field::Port(target.port)];
+        address.chain(rest).chain(index.map(Field::Index)).collect()
+    };
+    let chain = |endpoints: &[SocketAddr]| match endpoints {
+        [] => "refuse".to_owned(),
+        _ => format!("{kind}_pick_{}", level(endpoints)),
+    };
+    let (old_chain, new_chain) = (before.map(chain), after.map(chain));
+    if old_chain != new_chain {
+        if old_chain.is_some() {
+            batch.delete(format!("{kind}_targets"), key(None));
+        }
+        if let Some(chain) = new_chain {
+            batch.add(format!("{kind}_targets"), key(None), Value::Goto(chain));
+        }
+    }
+    let (before, after) = (before.unwrap_or_default(), after.unwrap_or_default());
+    for (index, number) in (0..before.len().max(after.len())).zip(0..) {
+        let (old, new) = (before.get(index), after.get(index));
+        if old == new {
+            continue;
+        }
+        if old.is_some() {
+            batch.delete(format!("{kind}_endpoints"), key(Some(number)));
+        }
+        if let Some(new) = new {
+            let value = Value::Fields(vec![Field::Address(new.ip()), Field::Port(new.port())]);
+            batch.add(format!("{kind}_endpoints"), key(Some(number)), value);
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! The tables in a real kernel. Each test has a network namespace of its own.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
+use std::time::Duration;
+
+use crds::feed::{Frontend, Group, Port, Update};
+use crds::policy::MEMBERS;
+use crds::services::ServiceProtocol::{self, Tcp, Udp};
+use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
+use gm_core::spd::{AddressRange, Selector};
+
+use super::*;
+use crate::guard::{commit, list};
+use crate::own_network::{in_own_network, ip};
+
+const GROUP: u32 = 7;
+const CONFIG: &str = "name: pod
+interfaces: [eth0]
+identity: { type: FQDN, value: pod.example }
+groups:
+- groupID: 7
+  keyServers: ['192.0.2.9:848']
+  keyServerIdentities: [{ type: FQDN, value: server.example }]
+  authentication: { preSharedKeyFile: key }
+";
+
+/// Tables that follow one group. All addresses of 10.244.0.0/24 are local.
+struct Pod {
+    tables: Tables,
+    health: Health,
+    items: Items,
+}
+
+impl Pod {
+    fn start(items: Items) -> Self {
+        for command in [
+            "link set lo up",
+            "address add 10.244.0.99/24 dev lo",
+            "route add default dev lo src 10.244.0.99",
+        ] {
+            ip(command);
+        }
+        let (tables, health) = (Tables::new("shop/web".to_owned()), Health::new());
+        let groups = vec![Group {
+            group_id: GROUP,
+            name: "shop/wan".to_owned(),
+        }];
+        tables.follow(Some(Settings {
+            groups,
+            ..Settings::default()
+        }));
+        tables
+            .handle(GROUP, Response::Snapshot(items.clone()))
+            .expect("handled");
+        let config = Config::parse(CONFIG, Path::new("gm.yaml")).expect("a configuration");
+        tables.start(&config, health.clone()).expect("installed");
+        Self {
+            tables,
+            health,
+            items,
+        }
+    }
+
+    fn change(&mut self, change: impl FnOnce(&mut Items)) {
+        let old = self.items.clone();
+        change(&mut self.items);
+        let update = Response::Update(Update::between(&old, &self.items));
+        assert!(self.tables.handle(GROUP, update).expect("written"));
+    }
+
+    /// Sets the endpoints of port 53 at `frontend`, by the last byte of their addresses.
+    fn serve(&mut self, protocol: ServiceProtocol, frontend: Option<&str>, endpoints: &[u8]) {
+        let port = Port {
+            frontends: [Frontend::new(protocol, frontend.map(address), 53)].into(),
+            endpoints: endpoints
+                .iter()
+                .map(|last| endpoint(*last).into())
+                .collect(),
+        };
+        self.change(|items| {
+            drop(
+                items
+                    .ports
+                    .insert(format!("{protocol:?} {frontend:?}"), port),
+            )
+        });
+    }
+}
+
+fn address(text: &str) -> IpAddr {
+    text.parse().expect("an address")
+}
+
+fn endpoint(last: u8) -> SocketAddr {
+    ([10, 244, 0, last], 5300).into()
+}
+
+/// Returns how many of 400 connections reach each endpoint.
+fn distribution(listener: &TcpListener, to: &str) -> BTreeMap<SocketAddr, usize> {
+    let mut counts = BTreeMap::new();
+    for _ in 0..400 {
+        let _client = TcpStream::connect((to, 53)).expect("connected");
+        let served = listener.accept().and_then(|(it, _)| it.local_addr());
+        *counts.entry(served.expect("accepted")).or_default() += 1;
+    }
+    counts
+}
+
+/// Returns the table's handle, which changes when the table is replaced.
+fn handle() -> String {
+    let output = crate::guard::nft(&["-a", "list", "table", "inet", &services::name("pod")], "");
+    let text = String::from_utf8(output.expect("listed").stdout).expect("text");
+    text.lines().next().expect("a line").to_owned()
+}
+
+#[test]
+#[ignore = "needs root"]
+fn connections_follow_the_endpoints_and_small_changes_keep_the_table() {
+    in_own_network(|| {
+        let mut pod = Pod::start(Items::default());
+        let listener = TcpListener::bind(("0.0.0.0", 5300)).expect("a server");
+        pod.change(|items| items.nodes = [address("192.0.2.1")].into());
+        pod.serve(Tcp, None, &[9]);
+        pod.serve(Tcp, Some("10.96.0.7"), &[1]);
+        let first = handle();
+        let many: Vec<u8> = (1..=17).collect();
+        for endpoints in [&[1, 2, 3, 4, 5][..], &[2, 5, 6], &[7], &many] {
+            assert_eq!(handle(), first);
+            pod.serve(Tcp, Some("10.96.0.7"), endpoints);
+            let counts = distribution(&listener, "10.96.0.7");
+            assert!(
+                counts
+                    .keys()
+                    .copied()
+                    .eq(endpoints.iter().map(|it| endpoint(*it))),
+                "{counts:?}"
+            );
+        }
+        assert_ne!(handle(), first, "17 endpoints need more rules");
+        assert_eq!(
+            distribution(&listener, "192.0.2.1"),
+            [(endpoint(9), 400)].into()
+        );
+
+        pod.serve(Tcp, Some("10.96.0.7"), &[]);
+        let refused = TcpStream::connect(("10.96.0.7", 53)).expect_err("no endpoints");
+        assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+
+        commit("flush ruleset").expect("flushed");
+        pod.tables.verify();
+        assert_eq!(
+            distribution(&listener, "192.0.2.1"),
+            [(endpoint(9), 400)].into()
+        );
+        assert_eq!(pod.health.ready(), Ok(()));
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn udp_leaves_an_endpoint_that_is_gone_and_a_tcp_connection_to_it_goes_on() {
+    in_own_network(|| {
+        let mut pod = Pod::start(Items::default());
+        let [gone, stays] = [3, 4].map(|last| {
+            let server = UdpSocket::bind(endpoint(last)).expect("a server");
+            server
+                .set_read_timeout(Some(Duration::from_secs(30)))
+                .expect("set");
+            server
+        });
+        let listener = TcpListener::bind(endpoint(3)).expect("a server");
+        for protocol in [Udp, Tcp] {
+            pod.serve(protocol, Some("10.96.0.7"), &[3]);
+        }
+        let client = UdpSocket::bind(("10.244.0.99", 0)).expect("a client");
+        let mut stream = TcpStream::connect(("10.96.0.7", 53)).expect("connected");
+        let (mut served, _) = listener.accept().expect("a connection");
+        let mut byte = [0; 1];
+        client.send_to(b"1", ("10.96.0.7", 53)).expect("sent");
+        gone.recv(&mut byte).expect("the first datagram");
+
+        for protocol in [Udp, Tcp] {
+            pod.serve(protocol, Some("10.96.0.7"), &[4]);
+        }
+        client.send_to(b"2", ("10.96.0.7", 53)).expect("sent");
+        stays.recv(&mut byte).expect("the second datagram");
+        assert_eq!(&byte, b"2");
+        stream.write_all(b"3").expect("written");
+        served.read_exact(&mut byte).expect("the old connection");
+        assert_eq!(&byte, b"3");
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn packets_to_a_cluster_ip_are_dropped_until_its_service_is_known() {
+    in_own_network(|| {
+        let mut pod = Pod::start(Items {
+            service_networks: ["10.96.0.0/16".parse().expect("a network")].into(),
+            ..Items::default()
+        });
+        let client = UdpSocket::bind(("10.244.0.99", 0)).expect("a client");
+        let sent = || ["10.96.0.7", "10.96.0.8"].map(|to| client.send_to(b"", (to, 53)).is_ok());
+        assert_eq!(sent(), [false, false]);
+        pod.serve(Udp, Some("10.96.0.7"), &[3]);
+        assert_eq!(sent(), [true, false]);
+        pod.change(|items| items.passed = [address("10.96.0.8")].into());
+        assert_eq!(sent(), [true, true]);
+        // Only a syntax check: the namespace has no IPv6 routes.
+        pod.serve(Udp, Some("fd00::7"), &[]);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn the_roster_is_in_the_kernel_while_a_rule_needs_it() {
+    in_own_network(|| {
+        let mut pod = Pod::start(Items {
+            members: ["10.1.0.1", "fd00::1"].map(address).into(),
+            ..Items::default()
+        });
+        let any = AddressRange::network(MEMBERS[0]);
+        let mut plan = TrafficPlan::default();
+        plan.entries.push(PlanEntry {
+            origin: Origin::Group(GROUP),
+            treatment: Treatment::Protect {
+                outbound: true,
+                inbound: true,
+            },
+            selector: Selector::between(any, any),
+        });
+        let listed = || {
+            let text = list(&["table", "inet", &roster::name("pod")]).unwrap_or_default();
+            ["10.1.0.1", "10.1.0.2", "fd00::1"].map(|it| text.contains(it))
+        };
+        assert_eq!(listed(), [false; 3]);
+        assert!(pod.tables.prepare(&plan));
+        assert_eq!(listed(), [true, false, true]);
+        pod.health.ready().expect_err("the pod is not admitted yet");
+        let admitted = Response::Admitted {
+            pod: String::new(),
+            behind: Vec::new(),
+        };
+        pod.tables.handle(GROUP, admitted).expect("handled");
+        assert_eq!(pod.health.ready(), Ok(()));
+
+        pod.change(|items| items.members = ["10.1.0.2", "fd00::1"].map(address).into());
+        assert_eq!(listed(), [false, true, true]);
+        // A new leader may not know every pod yet.
+        pod.tables
+            .handle(GROUP, Response::Snapshot(Items::default()))
+            .expect("handled");
+        assert_eq!(listed(), [false, true, true]);
+
+        plan.entries[0].origin = Origin::Group(GROUP + 1);
+        assert!(!pod.tables.prepare(&plan), "this group has no feed");
+        pod.tables.finish(&TrafficPlan::default());
+        assert_eq!(listed(), [false; 3]);
+    });
+}

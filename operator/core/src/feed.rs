@@ -1,0 +1,143 @@
+//! The operator's side of the feed ([`crds::feed`]): what a group's members learn about the cluster, and when a new pod may start.
+
+mod topic;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+use crds::feed::{Frontend, Items, Port};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::group_member::pods::{addresses, concerned, containers, has_ended};
+use crate::selection::Selectors;
+use crate::services::{FeedService, port_number, protocol};
+use crate::sharing::GroupKey;
+use crate::{fingerprint, labels};
+
+pub use topic::{Subscriber, Topic};
+
+/// The objects that the feeds of all groups are made from.
+#[derive(Debug, Default)]
+pub struct Cluster {
+    pub namespaces: BTreeMap<String, Namespace>,
+    /// The addresses of all nodes.
+    pub nodes: BTreeSet<IpAddr>,
+    /// The networks of cluster IPs. Empty unless all Services are known.
+    pub service_networks: BTreeSet<IpNet>,
+}
+
+/// The member pods and the Services of a namespace.
+#[derive(Debug, Default)]
+pub struct Namespace {
+    pub pods: Vec<RosterPod>,
+    pub services: Vec<FeedService>,
+}
+
+/// A pod that has a member and has not ended.
+#[derive(Clone, Debug, Default)]
+pub struct RosterPod {
+    pub uid: String,
+    pub node: String,
+    /// Empty until the kubelet has reported them.
+    pub addresses: Vec<IpAddr>,
+    /// The groups that its GroupMembers name, as `NAMESPACE/NAME`, whether or not they allow its namespace. So the pods of a
+    /// withdrawn namespace are cut off, and are not sent unencrypted packets.
+    pub groups: Vec<String>,
+    pub host_ports: Vec<(String, Port)>,
+}
+
+impl RosterPod {
+    /// Returns `None` for a pod that is on no roster. `members` are the GroupMembers of its namespace.
+    pub fn new(pod: &Pod, members: &Selectors<'_>) -> Option<Self> {
+        let spec = pod.spec.as_ref()?;
+        let is_member = labels::role(&pod.metadata) == Some(labels::MEMBER);
+        if !is_member || has_ended(pod) || spec.host_network == Some(true) {
+            return None;
+        }
+        let groups = concerned(pod, members).into_iter();
+        Some(Self {
+            uid: pod.metadata.uid.clone()?,
+            node: spec.node_name.clone().unwrap_or_default(),
+            addresses: addresses(pod),
+            groups: groups
+                .map(|it| GroupKey::of_member(it).to_string())
+                .collect(),
+            host_ports: host_ports(pod),
+        })
+    }
+}
+
+/// Returns the host ports of a pod at the addresses of its node. A `hostIP` that is not among these is ignored, because the
+/// author of a pod can write any address there.
+fn host_ports(pod: &Pod) -> Vec<(String, Port)> {
+    let hosts = pod.status.iter().flat_map(|it| &it.host_ips).flatten();
+    let declared = containers(pod).flat_map(|it| &it.ports).flatten();
+    let ports = declared.filter_map(|port| {
+        let (outside, inside) = (
+            port_number(port.host_port?)?,
+            port_number(port.container_port)?,
+        );
+        let protocol = protocol(port.protocol.as_deref())?;
+        let wanted = port
+            .host_ip
+            .as_ref()
+            .and_then(|it| it.parse::<IpAddr>().ok());
+        let hosts = hosts.clone().filter_map(|it| it.ip.parse::<IpAddr>().ok());
+        let hosts = hosts.filter(|host| wanted.is_none_or(|it| it.is_unspecified() || it == *host));
+        let endpoints = addresses(pod)
+            .into_iter()
+            .map(|it| SocketAddr::new(it, inside).into());
+        let port = Port {
+            frontends: hosts
+                .map(|host| Frontend::new(protocol, Some(host), outside))
+                .collect(),
+            endpoints: endpoints.collect(),
+        };
+        Some((
+            fingerprint::of(&(&pod.metadata.uid, protocol, outside, wanted)),
+            port,
+        ))
+    });
+    ports
+        .filter(|(_, port)| !port.frontends.is_empty())
+        .collect()
+}
+
+impl Cluster {
+    /// Returns the items of a group with the roster `members`. `participants` are the namespaces that take part in it.
+    fn items(&self, members: BTreeSet<IpAddr>, participants: &BTreeSet<String>) -> Items {
+        let mut items = Items {
+            nodes: self.nodes.clone(),
+            service_networks: self.service_networks.clone(),
+            ..Items::default()
+        };
+        for (name, namespace) in &self.namespaces {
+            let participates = participants.contains(name);
+            for service in &namespace.services {
+                let leads_to_members = (participates && service.leads_to_members)
+                    || service.endpoints.iter().any(|it| members.contains(it));
+                if leads_to_members {
+                    items.ports.extend(service.ports.clone());
+                    continue;
+                }
+                if !self.service_networks.is_empty() {
+                    items.passed.extend(&service.cluster_addresses);
+                }
+                if participates && service.is_candidate {
+                    for (key, mut port) in service.ports.clone() {
+                        let frontends = port.frontends.into_iter();
+                        port.frontends = frontends
+                            .map(|it| Frontend {
+                                optional: true,
+                                ..it
+                            })
+                            .collect();
+                        items.ports.insert(key, port);
+                    }
+                }
+            }
+        }
+        Items { members, ..items }
+    }
+}

@@ -1,0 +1,345 @@
+//! Serves the feeds of all groups while this replica is the leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use axum::extract::{Request as HttpRequest, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use crds::feed::{self, IDLE_TIMEOUT, MAX_REQUEST_BYTES, Request};
+use hyper_util::rt::TokioIo;
+use k8s_openapi::api::networking::v1::ServiceCIDR;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
+use operator_core::node_context::place;
+use operator_core::services::feed_services;
+use operator_core::sharing::GroupKey;
+use runtime::{clock, json_lines, lock};
+use tokio::sync::{broadcast, mpsc};
+
+use super::caller::{self, Peer};
+use super::{Changes, Enrolment, Refused, log, member_config};
+use crate::context::Context;
+use crate::sharing;
+
+/// Changes are published at once after a pause, and otherwise at most this often.
+const BATCH_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The networks of cluster IPs rarely change, so they are listed rather than watched.
+const NETWORKS_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The number of messages from all subscribers that may wait. A stream whose message does not fit is closed.
+const QUEUE_LENGTH: usize = 1 << 16;
+
+enum Event {
+    Subscribe {
+        group: String,
+        subscriber: Subscriber,
+        sender: json_lines::Sender,
+    },
+    Request(Request),
+    Closed,
+}
+
+/// Connects the endpoint with the task that serves the feeds. Clones share it.
+#[derive(Clone, Default)]
+pub struct Feeds(Arc<Mutex<Shared>>);
+
+#[derive(Default)]
+struct Shared {
+    events: Option<mpsc::Sender<(u64, Event)>>,
+    last_id: u64,
+}
+
+impl Feeds {
+    /// Serves the feeds until the future is dropped, which closes all streams.
+    pub async fn serve(self, context: Context, changes: Changes) {
+        let (sender, events) = mpsc::channel(QUEUE_LENGTH);
+        lock(&self.0).events = Some(sender);
+        let server = Server {
+            context,
+            elected: clock::now(),
+            cluster: Cluster::default(),
+            topics: BTreeMap::new(),
+            streams: BTreeMap::new(),
+            outdated: None,
+            needs_publish: false,
+        };
+        server.run(events, changes.subscribe()).await;
+    }
+
+    /// Returns the ID and the queue for a new stream, if this replica is the leader.
+    fn open(&self) -> Option<(u64, mpsc::Sender<(u64, Event)>)> {
+        let mut shared = lock(&self.0);
+        shared.last_id += 1;
+        Some((
+            shared.last_id,
+            shared.events.clone().filter(|it| !it.is_closed())?,
+        ))
+    }
+}
+
+/// Handles `POST /v1/feed`.
+pub(super) async fn subscribe(
+    State(enrolment): State<Enrolment>,
+    mut request: HttpRequest,
+) -> Result<Response, Refused> {
+    // This comes first, so that the attempts to reach the leader cost no TokenReview.
+    let (id, events) = enrolment.feeds.open().ok_or_else(|| {
+        let message = "only the leader serves the feed; connect again";
+        Refused::new(StatusCode::SERVICE_UNAVAILABLE, feed::NOT_LEADER, message)
+    })?;
+    let upgrade = hyper::upgrade::on(&mut request);
+    let headers = request.into_parts().0.headers;
+    let group = headers
+        .get(feed::GROUP_HEADER)
+        .and_then(|it| it.to_str().ok());
+    let group = group.unwrap_or_default().to_owned();
+    let peer = caller::peer(&enrolment, &headers).await;
+    let subscriber = peer.and_then(|peer| authorize(&enrolment, peer, &group));
+    let subscriber =
+        subscriber.inspect_err(|refused| log(&enrolment, "watch", None, Some(refused)))?;
+    tokio::spawn(async move {
+        let Ok(stream) = upgrade.await else { return };
+        let (sender, outgoing) = json_lines::channel();
+        let subscribe = Event::Subscribe {
+            group,
+            subscriber,
+            sender,
+        };
+        // If the leader has stopped, the sender is dropped and the stream ends.
+        let _ = events.send((id, subscribe)).await;
+        let result = json_lines::exchange(
+            TokioIo::new(stream),
+            outgoing,
+            MAX_REQUEST_BYTES,
+            IDLE_TIMEOUT,
+            |request| {
+                let queued = events.try_send((id, Event::Request(request)));
+                queued.map_err(|_| std::io::Error::other("the leader is overloaded or has stopped"))
+            },
+        )
+        .await;
+        tracing::debug!(id, ?result, "a feed ended");
+        let _ = events.send((id, Event::Closed)).await;
+    });
+    let headers = [
+        (header::CONNECTION, "upgrade"),
+        (header::UPGRADE, feed::PROTOCOL),
+    ];
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers).into_response())
+}
+
+/// A sidecar may follow the groups of its configuration, and a node agent any group.
+fn authorize(enrolment: &Enrolment, peer: Peer, group: &str) -> Result<Subscriber, Refused> {
+    let (is_allowed, subscriber) = match peer {
+        Peer::Agent(node) => (
+            participants(&enrolment.context, group).is_some(),
+            Subscriber::Agent { node },
+        ),
+        Peer::Sidecar(caller) => {
+            let groups = member_config::of(enrolment, &caller, &[])?.groups;
+            let (uid, namespace) = (caller.key.uid, caller.key.namespace);
+            (
+                groups.iter().any(|it| it.name == group),
+                Subscriber::Sidecar { uid, namespace },
+            )
+        }
+    };
+    let refused = || Refused::forbidden("NotSelected", "the caller is no member of this group");
+    is_allowed.then_some(subscriber).ok_or_else(refused)
+}
+
+/// Returns the namespaces that take part in a group, if it exists.
+fn participants(context: &Context, group: &str) -> Option<BTreeSet<String>> {
+    let (namespace, name) = group.split_once('/')?;
+    let group = sharing::group(&context.stores, GroupKey { namespace, name })?;
+    Some(sharing::namespaces(&context.stores, &group))
+}
+
+struct Server {
+    context: Context,
+    elected: Instant,
+    cluster: Cluster,
+    /// By `NAMESPACE/NAME` of the group.
+    topics: BTreeMap<String, Topic>,
+    streams: BTreeMap<u64, (String, json_lines::Sender)>,
+    /// The namespaces that changed since they were read. `None` stands for everything.
+    outdated: Option<BTreeSet<String>>,
+    needs_publish: bool,
+}
+
+impl Server {
+    async fn run(
+        mut self,
+        mut events: mpsc::Receiver<(u64, Event)>,
+        mut changes: broadcast::Receiver<Option<String>>,
+    ) {
+        let (mut next_batch, mut next_list) = (clock::now(), clock::now());
+        let mut received = Vec::new();
+        loop {
+            if clock::now() >= next_list {
+                self.list_service_networks().await;
+                next_list = clock::now() + NETWORKS_INTERVAL;
+            }
+            let now = clock::now();
+            if self.needs_publish && now >= next_batch {
+                self.publish(now);
+                next_batch = now + BATCH_INTERVAL;
+            }
+            self.flush(now);
+            let timeouts = self.topics.values().map(|topic| topic.next_timeout(now));
+            let due = timeouts
+                .chain(self.needs_publish.then_some(next_batch))
+                .fold(next_list, Instant::min);
+            tokio::select! {
+                _ = events.recv_many(&mut received, QUEUE_LENGTH) => {
+                    received.drain(..).for_each(|(id, event)| self.handle(id, event));
+                }
+                changed = changes.recv() => {
+                    self.needs_publish = true;
+                    match (changed, &mut self.outdated) {
+                        (Ok(Some(namespace)), Some(outdated)) => drop(outdated.insert(namespace)),
+                        _ => self.outdated = None,
+                    }
+                }
+                () = tokio::time::sleep_until(due.into()) => {}
+            }
+        }
+    }
+
+    fn handle(&mut self, id: u64, event: Event) {
+        let known = self.streams.get(&id);
+        match (
+            event,
+            known.and_then(|(group, _)| self.topics.get_mut(group)),
+        ) {
+            (
+                Event::Subscribe {
+                    group,
+                    subscriber,
+                    sender,
+                },
+                _,
+            ) => {
+                let topic = self.topics.entry(group.clone()).or_insert_with(|| {
+                    self.needs_publish = true;
+                    Topic::new(group.clone(), self.elected, clock::now())
+                });
+                topic.subscribe(id, subscriber);
+                self.streams.insert(id, (group, sender));
+            }
+            (Event::Request(request), Some(topic)) => {
+                self.needs_publish |= topic.handle_request(id, request)
+            }
+            (Event::Closed, topic) => {
+                topic.into_iter().for_each(|it| it.unsubscribe(id));
+                self.streams.remove(&id);
+            }
+            (Event::Request(_), None) => {}
+        }
+    }
+
+    fn publish(&mut self, now: Instant) {
+        self.needs_publish = false;
+        if self.topics.is_empty() {
+            (self.cluster.namespaces, self.outdated) = (BTreeMap::new(), None);
+            return;
+        }
+        let stores = &self.context.stores;
+        let outdated = self.outdated.replace(BTreeSet::new()).unwrap_or_else(|| {
+            let nodes = stores.nodes.all();
+            self.cluster.nodes = nodes
+                .iter()
+                .flat_map(|it| place(it).node_addresses)
+                .collect();
+            self.cluster.namespaces.clear();
+            let of_pods = stores
+                .pods
+                .all()
+                .into_iter()
+                .filter_map(|it| it.namespace());
+            let of_services = stores
+                .services
+                .all()
+                .into_iter()
+                .filter_map(|it| it.namespace());
+            of_pods.chain(of_services).collect()
+        });
+        for name in outdated {
+            self.cluster
+                .namespaces
+                .insert(name.clone(), read_namespace(&self.context, &name));
+        }
+        self.cluster
+            .namespaces
+            .retain(|_, it| !it.pods.is_empty() || !it.services.is_empty());
+        // The members of a deleted group keep what they have.
+        self.topics.retain(|group, topic| {
+            let participants = participants(&self.context, group);
+            participants
+                .inspect(|it| topic.publish(&self.cluster, it, now))
+                .is_some()
+        });
+        let topics = &self.topics;
+        self.streams
+            .retain(|id, (group, _)| topics.get(group).is_some_and(|it| it.has_stream(*id)));
+    }
+
+    /// Queues the messages of all topics. A subscriber that has fallen too far behind is closed, and later gets a snapshot.
+    fn flush(&mut self, now: Instant) {
+        for topic in self.topics.values_mut() {
+            for (id, line) in topic.poll(now) {
+                if self
+                    .streams
+                    .get(&id)
+                    .is_some_and(|(_, sender)| sender.try_send(line).is_err())
+                {
+                    self.streams.remove(&id);
+                    topic.unsubscribe(id);
+                }
+            }
+        }
+    }
+
+    async fn list_service_networks(&mut self) {
+        // With `watchNamespaces`, members do not learn of all Services, and so must not drop packets to unknown ones.
+        if !self.context.arguments.watch_namespaces.is_empty() {
+            return;
+        }
+        let (api, all) = (
+            Api::<ServiceCIDR>::all(self.context.client.clone()),
+            ListParams::default(),
+        );
+        match tokio::time::timeout(Duration::from_secs(1), api.list(&all)).await {
+            Ok(Ok(list)) => {
+                let networks = list.into_iter().filter_map(|it| it.spec?.cidrs).flatten();
+                self.cluster.service_networks = networks.filter_map(|it| it.parse().ok()).collect();
+                self.needs_publish = true;
+            }
+            // Kubernetes has ServiceCIDRs since 1.33.
+            Ok(Err(kube::Error::Api(status))) if status.code == 404 => {}
+            Ok(Err(error)) => tracing::warn!(%error, "cannot list the ServiceCIDRs; retrying"),
+            Err(_) => tracing::warn!("listing the ServiceCIDRs timed out; retrying"),
+        }
+    }
+}
+
+fn read_namespace(context: &Context, name: &str) -> Namespace {
+    let stores = &context.stores;
+    let judged = context.judgements.within(stores, name);
+    let members = &judged.borrow_dependent().catalog.members;
+    let (services, slices) = (stores.services.within(name), stores.slices.within(name));
+    let services: Vec<_> = services.iter().map(AsRef::as_ref).collect();
+    let slices: Vec<_> = slices.iter().map(AsRef::as_ref).collect();
+    let pods = stores.pods.within(name);
+    Namespace {
+        pods: pods
+            .iter()
+            .filter_map(|pod| RosterPod::new(pod, members))
+            .collect(),
+        services: feed_services(&services, &slices, &member_config::services(context, name)),
+    }
+}

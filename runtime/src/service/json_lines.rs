@@ -1,0 +1,108 @@
+//! Long-lived streams that carry one JSON value per line in both directions.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::sync::mpsc;
+
+/// The number of lines that may wait for a peer.
+const QUEUE_LENGTH: usize = 2048;
+
+/// Queues encoded lines for a stream. Dropping it closes the stream.
+pub type Sender = mpsc::Sender<Arc<[u8]>>;
+
+/// The lines that [`exchange`] sends.
+pub type Outgoing = mpsc::Receiver<Arc<[u8]>>;
+
+/// Creates the queue of a stream.
+pub fn channel() -> (Sender, Outgoing) {
+    mpsc::channel(QUEUE_LENGTH)
+}
+
+/// Sends the `outgoing` lines and passes each received value to `handle`, until the sender is dropped.
+///
+/// Fails if the peer closes the stream, is silent for `idle_timeout`, or sends more than `max_bytes` in one line.
+pub async fn exchange<T: DeserializeOwned>(
+    stream: impl AsyncRead + AsyncWrite,
+    mut outgoing: Outgoing,
+    max_bytes: u64,
+    idle_timeout: Duration,
+    mut handle: impl FnMut(T) -> io::Result<()>,
+) -> io::Result<()> {
+    let (reader, mut writer) = tokio::io::split(stream);
+    let write = async {
+        while let Some(line) = outgoing.recv().await {
+            writer.write_all(&line).await?;
+            writer.flush().await?;
+        }
+        Ok(())
+    };
+    let read = async {
+        let mut reader = BufReader::new(reader);
+        loop {
+            let value = tokio::time::timeout(idle_timeout, read_line(&mut reader, max_bytes));
+            let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "the peer is silent");
+            handle(value.await.map_err(silent)??)?;
+        }
+    };
+    tokio::select! {
+        result = write => result,
+        result = read => result,
+    }
+}
+
+async fn read_line<T: DeserializeOwned>(
+    reader: &mut BufReader<impl AsyncRead + Unpin>,
+    max_bytes: u64,
+) -> io::Result<T> {
+    let mut line = Vec::new();
+    let length = reader.take(max_bytes).read_until(b'\n', &mut line).await?;
+    match line.last() {
+        Some(b'\n') => Ok(serde_json::from_slice(&line)?),
+        _ if length as u64 == max_bytes => Err(io::Error::other(format!(
+            "a message is longer than {max_bytes} bytes"
+        ))),
+        _ => Err(io::Error::other("the peer closed the stream")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the numbers that `input` contains, and the error that ends the stream.
+    async fn receive(input: &str, close: bool) -> (Vec<u32>, String) {
+        let (ours, mut theirs) = tokio::io::duplex(64);
+        theirs.write_all(input.as_bytes()).await.expect("written");
+        if close {
+            theirs.shutdown().await.expect("closed");
+        }
+        let (_sender, outgoing) = channel();
+        let mut values = Vec::new();
+        let result = exchange(ours, outgoing, 8, Duration::from_millis(50), |value| {
+            values.push(value);
+            Ok(())
+        });
+        let error = result.await.expect_err("the stream ends").to_string();
+        (values, error)
+    }
+
+    #[tokio::test]
+    async fn a_stream_ends_when_its_peer_closes_it_is_silent_or_sends_too_much() {
+        for (input, close, values, error) in [
+            ("1\n2\n3", true, vec![1, 2], "the peer closed the stream"),
+            ("1\n", false, vec![1], "the peer is silent"),
+            (
+                "1\n123456789\n",
+                false,
+                vec![1],
+                "a message is longer than 8 bytes",
+            ),
+        ] {
+            assert_eq!(receive(input, close).await, (values, error.to_owned()));
+        }
+    }
+}
