@@ -277,6 +277,14 @@ impl Rule {
         self.source == self.destination && MEMBERS.contains(&self.source)
     }
 
+    /// Returns whether the rule matches these addresses, provided that both belong to pods of the group.
+    pub fn matches_pods(&self, source: IpAddr, destination: IpAddr) -> bool {
+        match self.is_between_members() {
+            true => self.source.addr().is_ipv4() == source.is_ipv4() && !destination.is_multicast(),
+            false => self.source.contains(&source) && self.destination.contains(&destination),
+        }
+    }
+
     /// Lines it takes in a member's access list: one for each pair of its port ranges.
     pub fn entries(&self) -> usize {
         self.source_ports.len().max(1) * self.destination_ports.len().max(1)

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
-pub use self::cluster::{ClusterCommand, Listing, MemberCommand, RsaCommand};
+pub use self::cluster::{ClusterCommand, Listing, MemberCommand, Protect, RsaCommand, Targets};
 use self::completion::Completer;
 pub use crate::cluster::arguments::ClusterArguments;
 pub use crate::cluster::table::Output;
@@ -24,6 +24,7 @@ pub struct Arguments {
 }
 
 const EXAMPLES: &str = "Examples:
+  kubectl getvpn protect namespace front shop data
   kubectl getvpn groups -A
   kubectl getvpn status wan
   kubectl getvpn members wan -o wide

@@ -116,7 +116,13 @@ impl<'a> Quickstart<'a> {
     pub fn delete(&self) -> Result<()> {
         let overlay = self.overlay.path().display().to_string();
         self.cluster
-            .kubectl(&["delete", "-k", &overlay, "--timeout=400s"])
+            .kubectl(&[
+                "delete",
+                "-k",
+                &overlay,
+                "--ignore-not-found",
+                "--timeout=400s",
+            ])
             .map(drop)
     }
 }

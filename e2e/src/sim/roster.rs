@@ -17,9 +17,9 @@ const GROUP: &str = "shop/wan";
 const NAMESPACE: &str = "shop";
 const NODES: usize = 2;
 const STEP: Duration = Duration::from_millis(50);
-/// Faults happen for a minute. Then everything has half a minute to recover.
+/// Faults happen for a minute. Then everything has 45 s to recover: a stall lasts up to 20 s, and an address stays for 15 s after a snapshot.
 const FAULTY_STEPS: usize = 1200;
-const QUIET_STEPS: usize = 600;
+const QUIET_STEPS: usize = 900;
 
 /// A defect to plant, to show that the simulation finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -17,6 +17,7 @@ mod node_members;
 mod outsiders;
 mod pod_life;
 mod pre_shared_keys;
+mod protect;
 mod quickstart;
 mod roles;
 mod roster;

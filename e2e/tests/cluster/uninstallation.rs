@@ -255,7 +255,13 @@ fn kustomize(cluster: &Cluster, space: &Namespace<'_>) {
     assert_eq!(difference, "");
     quickstart.delete().expect("deleted");
     cluster
-        .kubectl(&["delete", "-k", &base, "--timeout=300s"])
+        .kubectl(&[
+            "delete",
+            "-k",
+            &base,
+            "--ignore-not-found",
+            "--timeout=300s",
+        ])
         .expect("removed");
     assert_eq!(traces(cluster), Vec::<String>::new());
     pods_start(space);

@@ -1,10 +1,13 @@
 //! Commands on a cluster.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
+use crate::cluster::arguments::duration;
 use crate::cluster::gateway_config::DIRECTORY;
+use crate::cluster::protection::{GroupName, Placement};
 use crate::cluster::reference;
 
 /// What a list is about.
@@ -18,9 +21,45 @@ pub struct Listing {
     pub watch: bool,
 }
 
+/// The namespaces of `protect` and `unprotect`.
+#[derive(Args, Debug)]
+pub struct Targets {
+    /// The word `namespace`
+    #[arg(value_parser = ["namespace", "namespaces", "ns"], hide_possible_values = true)]
+    pub kind: String,
+    /// Names of namespaces
+    #[arg(required = true, value_name = "NAMESPACE")]
+    pub namespaces: Vec<String>,
+    /// How long to wait for key servers and pods, such as 90s or 10m
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration)]
+    pub timeout: Duration,
+}
+
+/// The arguments of `protect`.
+#[derive(Args, Debug)]
+pub struct Protect {
+    #[command(flatten)]
+    pub targets: Targets,
+    /// The group, which is created if it does not exist; by default `cluster` in the operator's namespace
+    #[arg(long, value_name = "NAMESPACE/NAME")]
+    pub group: Option<GroupName>,
+    /// Where the members run; by default on the nodes if node agents are installed
+    #[arg(long, value_enum, ignore_case = true)]
+    pub placement: Option<Placement>,
+    /// Check the prerequisites, print the resources, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
 /// Commands on a cluster.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
+    /// Encrypt all traffic between the pods of some namespaces. Workloads restart if they get sidecars
+    #[command(after_help = "Example:\n  kubectl getvpn protect namespace front shop data")]
+    Protect(Protect),
+    /// Undo `protect` for some namespaces. Workloads restart if they have sidecars
+    #[command(after_help = "Example:\n  kubectl getvpn unprotect namespace data")]
+    Unprotect(Targets),
     /// Show everything about a group on one page: conditions, keys, key servers, members
     #[command(after_help = "Example:\n  kubectl getvpn status wan -n branches")]
     Status {

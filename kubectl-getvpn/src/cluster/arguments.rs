@@ -35,7 +35,7 @@ pub struct ClusterArguments {
 }
 
 /// A time as kubectl takes it: seconds, or numbers with units such as `1m30s`. None at all stands for no limit.
-fn duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     const NO_LIMIT: Duration = Duration::from_secs(365 * 86_400);
     let wrong =
         || "must be a number of seconds, or a time such as 500ms, 10s, 1m30s or 2h".to_owned();

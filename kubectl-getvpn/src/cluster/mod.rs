@@ -16,6 +16,7 @@ pub mod key_servers;
 pub mod member;
 pub mod oversight;
 pub mod protected;
+pub mod protection;
 pub mod reference;
 pub mod resources;
 pub mod signing_key;

@@ -92,7 +92,7 @@ fn between(policy: &GroupPolicy, from: &Participant, to: &Participant) -> GroupP
         first.rules = exceptions.chain(rules).collect();
     }
     let fits = |rule: &Rule, from: &Participant, to: &Participant| {
-        rule.source.contains(&from.address) && rule.destination.contains(&to.address)
+        rule.matches_pods(from.address, to.address)
     };
     for association in &mut merged.security_associations {
         let rules = &mut association.rules;

@@ -6,6 +6,7 @@ mod inspect;
 mod list;
 mod logs;
 mod network_policies;
+mod protect;
 mod reregister;
 mod signing_key;
 
@@ -68,6 +69,8 @@ impl Session {
     async fn run(&self, command: ClusterCommand) -> Result<ExitCode, Failure> {
         let to = &self.connection;
         match command {
+            ClusterCommand::Protect(arguments) => self.protect(arguments).await,
+            ClusterCommand::Unprotect(targets) => self.unprotect(targets).await,
             ClusterCommand::Status { group: Some(group) } => self.status(&group).await,
             ClusterCommand::Status { group: None } => {
                 let (namespace, group) = self.only_group().await?;

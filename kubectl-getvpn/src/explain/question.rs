@@ -80,10 +80,13 @@ impl Question {
     }
 
     pub(super) fn fits(&self, rule: &Rule) -> Fit {
-        if !rule.source.contains(&self.source) || !rule.destination.contains(&self.destination) {
+        if !rule.matches_pods(self.source, self.destination) {
             return Fit::No;
         }
         let mut conditions = Vec::new();
+        if rule.is_between_members() {
+            conditions.push("both addresses belong to pods of the group".to_owned());
+        }
         match (rule.protocol, self.protocol) {
             (Some(wanted), Some(own)) if wanted != own => return Fit::No,
             (Some(wanted), None) => conditions.push(format!("it is {}", name_of(wanted))),

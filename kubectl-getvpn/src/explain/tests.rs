@@ -134,3 +134,13 @@ fn a_member_of_two_groups_follows_the_first_rule_of_both() {
         "{error}"
     );
 }
+
+#[test]
+fn a_rule_between_members_applies_under_a_condition() {
+    let networks = "Permit, source: 10.0.0.0/8, destination: 10.0.0.0/8";
+    let resources = text("", "").replace(networks, "Permit, between: Members");
+    assert_eq!(
+        said(&resources, Some("UDP"), Some((1, 2))),
+        "wan: rule `all` of `wan` encrypts it if both addresses belong to pods of the group; otherwise no rule fits it, so it goes unencrypted"
+    );
+}

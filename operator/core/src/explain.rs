@@ -105,8 +105,7 @@ fn fits(rule: &Rule, flow: &Flow) -> bool {
     };
     rule.protocol
         .is_none_or(|protocol| protocol == flow.protocol)
-        && rule.source.contains(&flow.source)
-        && rule.destination.contains(&flow.destination)
+        && rule.matches_pods(flow.source, flow.destination)
         && among(&rule.source_ports, flow.ports.map(|(from, _)| from))
         && among(&rule.destination_ports, flow.ports.map(|(_, to)| to))
 }

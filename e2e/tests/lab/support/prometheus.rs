@@ -108,6 +108,12 @@ impl Prometheus {
         let what = format!("{expected:?}, and nothing else");
         let found = Rig::wait_for(&what, LIMIT, || {
             last = firing(rig)?;
+            // The lab's volumes are on this machine's disk, which may really be nearly full.
+            let full =
+                "getvpn_keyserver_volume_free_octets / getvpn_keyserver_volume_size_octets < 0.1";
+            if !query(rig, full)?.is_empty() {
+                last.retain(|alert| !alert.starts_with("GetVpnVolumeNearlyFull"));
+            }
             Ok((last == expected).then_some(()))
         });
         found.unwrap_or_else(|error| panic!("{error:#}: {last:?} fire"));

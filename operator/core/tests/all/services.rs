@@ -4,14 +4,17 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::support::{association, load, member};
+use crds::feed::Response;
 use crds::services::{EndpointState, ServiceProtocol, Services};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
 use operator_core::labels;
 use operator_core::member::Surroundings;
+use operator_core::selection::Selectors;
 use operator_core::services::{
-    MemberPod, Place, candidates, for_place, left_to_node, ruled_networks,
+    MemberPod, Place, candidates, feed_services, for_place, left_to_node, ruled_networks,
 };
 use serde_json::{Value, json};
 
@@ -384,4 +387,79 @@ fn external_addresses_are_translated_only_in_their_own_namespace() {
         addresses(own[0].clone()),
         [cluster_ip, address("10.96.0.9")]
     );
+}
+
+#[test]
+fn the_feed_has_services_of_any_namespace_that_lead_to_the_roster() {
+    let external = json!({ "externalIPs": ["192.0.2.7"], "internalTrafficPolicy": "Local" });
+    let (web, other) = (
+        service("web", external),
+        without_selector("other", "10.96.0.8"),
+    );
+    let endpoints = slice("web", json!([{ "addresses": ["10.244.0.3"] }]));
+    let pod = json!({
+        "metadata": { "uid": "1", "labels": { "getvpn.dev/role": "member" } },
+        "spec": { "containers": [{ "name": "main", "ports": [
+            { "containerPort": 80, "hostPort": 8000 },
+            { "containerPort": 80, "hostPort": 8001, "hostIP": "198.51.100.1" },
+        ] }] },
+        "status": { "podIP": "10.244.0.3", "hostIPs": [{ "ip": "192.0.2.1" }] },
+    });
+    let pod = RosterPod::new(
+        &serde_json::from_value(pod).expect("a pod"),
+        &Selectors::default(),
+    );
+    let pod = RosterPod {
+        groups: vec!["shop/wan".to_owned()],
+        ..pod.expect("a member")
+    };
+    let services = feed_services(&[&web, &other], &[&endpoints], &[]);
+    let cluster = Cluster {
+        namespaces: [(
+            "shop".to_owned(),
+            Namespace {
+                pods: vec![pod],
+                services,
+            },
+        )]
+        .into(),
+        service_networks: ["10.96.0.0/16".parse().expect("a network")].into(),
+        ..Cluster::default()
+    };
+    let now = std::time::Instant::now();
+    let mut topic = Topic::new("shop/wan".to_owned(), now, now);
+    topic.subscribe(
+        1,
+        Subscriber::Agent {
+            node: "a".to_owned(),
+        },
+    );
+    // The namespace was withdrawn, which ends the streams of its sidecars.
+    topic.subscribe(
+        2,
+        Subscriber::Sidecar {
+            uid: "1".to_owned(),
+            namespace: "shop".to_owned(),
+        },
+    );
+    topic.publish(&cluster, &[].into(), now);
+    let [(1, line)] = &topic.poll(now)[..] else {
+        panic!("one message, for the agent")
+    };
+    let Ok(Response::Snapshot(items)) = serde_json::from_slice(line) else {
+        panic!("a snapshot")
+    };
+    assert_eq!(items.members, [address("10.244.0.3")].into());
+    assert_eq!(items.passed, [address("10.96.0.8")].into());
+    let frontends = items.ports.values().flat_map(|it| &it.frontends);
+    let mut found: Vec<_> = frontends
+        .map(|it| (it.address, it.port, it.local, it.namespace.as_deref()))
+        .collect();
+    found.sort_unstable();
+    let expected = [
+        (Some(address("10.96.0.7")), 80, true, None),
+        (Some(address("192.0.2.1")), 8000, false, None),
+        (Some(address("192.0.2.7")), 80, false, Some("shop")),
+    ];
+    assert_eq!(found, expected);
 }
