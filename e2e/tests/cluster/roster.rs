@@ -102,7 +102,6 @@ fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on(
     watch.protect([client, far, near]);
     watch.protect_port(MEMBERS_PORT);
 
-    // The Services are created while the capture runs, and are used at once.
     let (all, one) = (json!({ "role": "server" }), json!({ "app": "far" }));
     for (name, selector, more) in [
         ("mixed", &all, json!({})),
@@ -146,7 +145,7 @@ fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on(
 
     // New pods send from their first instruction, and their datagrams are answered.
     let stream =
-        |to: IpAddr| format!("probe udp-stream {to}:{MEMBERS_PORT} 20 1; exec sleep 86400");
+        |to: IpAddr| format!("probe udp-stream {to}:{MEMBERS_PORT} 20 3; exec sleep 86400");
     let new = [
         (&front, "new-sidecar", near),
         (&back, "new-on-node", client),

@@ -208,7 +208,7 @@ fn packets_to_a_cluster_ip_are_dropped_until_its_service_is_known() {
         assert_eq!(sent(), [true, false]);
         pod.change(|items| items.passed = [address("10.96.0.8")].into());
         assert_eq!(sent(), [true, true]);
-        // Only a syntax check: the namespace has no IPv6 routes.
+        // The kernel accepts the rules for IPv6 too.
         pod.serve(Udp, Some("fd00::7"), &[]);
     });
 }

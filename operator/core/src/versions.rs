@@ -128,6 +128,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_members_before_the_roster_hold_up_a_rule_between_members() {
+        let members = [
+            ("a/old", "0.1.0"),
+            ("a/new", "0.2.0-dev"),
+            ("a/unknown", ""),
+        ];
+        let members = members.map(|(name, version)| Told { name, version });
+        let expected =
+            "`between: Members` needs members of version 0.2.0: `a/old` (0.1.0); restart them";
+        assert_eq!(without_roster(members).as_deref(), Some(expected));
+        assert_eq!(without_roster(members.into_iter().skip(1)), None);
+    }
+
+    #[test]
     fn versions_are_compared_by_their_numbers() {
         let read = |text: &str| text.parse::<Version>();
         assert!(read("0.10.0").ok() > read("0.9.12").ok());

@@ -1,6 +1,6 @@
 //! The enrolment endpoint: pods prove which pod they are and receive certificates and their configuration.
 //!
-//! Every replica answers, and the leader also serves the [`feed`]. A member that cannot reach any goes on with what it has.
+//! Every replica answers, and the leader also serves the feed. A member that cannot reach any goes on with what it has.
 
 mod bypass_pods;
 mod caller;

@@ -169,3 +169,23 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_rule_between_members_matches_any_address_and_gives_way_to_a_permit_with_networks() {
+    let members = AddressRange::network(MEMBERS[0]);
+    let rules = [
+        permit(selector(members, members), 1),
+        permit(selector(v4(TEN), v4(TEN)), 2),
+    ];
+    let list = AccessList::new([], [&rules[..]]);
+    for (destination, association) in [([192, 0, 2, 1], 1), ([10, 0, 0, 2], 2)] {
+        let verdict = list.lookup(&flow([10, 0, 0, 1], destination, None));
+        assert_eq!(
+            verdict,
+            Verdict::Protect {
+                group: 0,
+                association
+            }
+        );
+    }
+}

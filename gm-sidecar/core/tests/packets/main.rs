@@ -12,4 +12,5 @@ mod reference;
 mod segments;
 mod sending;
 mod sizes;
+mod translations;
 mod world;
