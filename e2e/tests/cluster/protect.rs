@@ -127,6 +127,11 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
     call(&db, &web);
     let seen = watch.so_far();
     assert!(seen.esp > 200 && seen.clear == 0, "{seen:?}");
+    let tested = plugin.succeeds(&["connectivity-test", "all"]);
+    assert!(
+        tested.contains(&format!("{ON_NODES}/{}", before.0)),
+        "{tested}"
+    );
 
     plugin.succeeds(&["unprotect", "namespace", ON_NODES]);
     call(&web, &db);

@@ -38,6 +38,14 @@ pub fn runs(object: &Pod) -> bool {
     })
 }
 
+/// Returns the name of a pod as [`ask`] takes it: `NAMESPACE/NAME` if it is in another namespace.
+pub fn name(connection: &Connection, object: &Pod) -> String {
+    match object.namespace().filter(|it| *it != connection.namespace) {
+        Some(namespace) => format!("{namespace}/{}", object.name_any()),
+        None => object.name_any(),
+    }
+}
+
 /// Where the sidecar of a pod is asked.
 fn control_socket() -> String {
     format!("{}/{}", pod::STATE_DIRECTORY, pod::CONTROL_SOCKET_FILE)
@@ -73,6 +81,10 @@ pub async fn ask(
     name: &str,
     program: &[&str],
 ) -> Result<String, ClusterError> {
+    let (namespace, name) = name
+        .split_once('/')
+        .unwrap_or((&connection.namespace, name));
+    let connection = &connection.within(namespace);
     let object = connection.named::<Pod>().get_opt(name).await;
     let object = object.map_err(ClusterError::api(format!("read pod {name}")))?;
     let Some(object) = object.filter(has_member_on_node) else {

@@ -10,7 +10,7 @@ use kube::api::ListParams;
 use operator_core::group_member::pods::concerned;
 use operator_core::labels;
 use operator_core::selection::Selectors;
-use operator_core::sharing::names_local_group;
+use operator_core::sharing::{GroupKey, names_local_group};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -265,15 +265,33 @@ async fn rows<T: Serialize>(
     Ok(rows)
 }
 
-/// Pods with a sidecar that belong to a group, each with its GroupMember.
+/// Returns the member pods of a group in all of its namespaces, each with its GroupMember. Other namespaces that the user may not
+/// read are left out with a note.
 pub async fn member_pods(
     connection: &Connection,
-    group: &str,
+    group: &GetVpnGroup,
 ) -> Result<Vec<(Pod, GroupMember)>, ClusterError> {
-    let here = connection.here();
+    let key = GroupKey::of(group);
+    let mut pods = member_pods_in(&connection.here(), key).await?;
+    let namespaces = group.status.iter().flat_map(|it| &it.namespaces).flatten();
+    for namespace in namespaces.filter(|it| *it != key.namespace) {
+        match member_pods_in(&connection.within(namespace), key).await {
+            Err(error) if error.is_forbidden() => {
+                runtime::complain!("note: namespace {namespace} is left out: {error}");
+            }
+            found => pods.extend(found?),
+        }
+    }
+    Ok(pods)
+}
+
+async fn member_pods_in(
+    here: &Connection,
+    group: GroupKey<'_>,
+) -> Result<Vec<(Pod, GroupMember)>, ClusterError> {
     let members: Vec<GroupMember> = here.list(None, "list GroupMembers").await?;
     let all = Selectors::new(&members);
-    let of_group = |member: &&GroupMember| names_local_group(member, group);
+    let of_group = |member: &&GroupMember| GroupKey::of_member(member) == group;
     let selector = format!("{}={}", labels::ROLE, labels::MEMBER);
     let pods = here.list(Some(&selector), "list pods with a sidecar");
     let with_member = |pod: Pod| {

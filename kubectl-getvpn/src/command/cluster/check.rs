@@ -54,9 +54,9 @@ type ByNamespace = BTreeMap<String, Facts>;
 impl Session {
     pub(super) async fn connectivity(&self, group: &str, most: u16) -> Result<ExitCode, Failure> {
         let to = &self.connection;
-        resources::group(to, group).await?;
+        let object = resources::group(to, group).await?;
         let policy = protected::policy_of(to, group).await?;
-        let mut members: Vec<Participant> = resources::member_pods(to, group)
+        let mut members: Vec<Participant> = resources::member_pods(to, &object)
             .await?
             .into_iter()
             // A Job's pod that has ended still has its address.
@@ -64,7 +64,7 @@ impl Session {
             .filter_map(|(pod, member)| {
                 let address = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
                 Some(Participant {
-                    pod: pod.name_any(),
+                    pod: member::name(to, &pod),
                     address,
                     bypass: member.spec.bypass,
                     direction: member.spec.direction,

@@ -50,8 +50,9 @@ impl Session {
         dry_run: bool,
     ) -> Result<ExitCode, Failure> {
         let to = &self.connection;
-        let number = resources::group(to, group).await?.spec.group_id;
-        let pods = resources::member_pods(to, group).await?;
+        let object = resources::group(to, group).await?;
+        let number = object.spec.group_id;
+        let pods = resources::member_pods(to, &object).await?;
         let members = to.here().list(None, "list GroupMembers").await?;
         let machines = machines(&members, &pods, group);
         if !machines.is_empty() {
@@ -64,7 +65,7 @@ impl Session {
         let mut names: Vec<String> = pods
             .iter()
             .filter(|(pod, _)| member::runs(pod))
-            .map(|(pod, _)| pod.name_any())
+            .map(|(pod, _)| member::name(to, pod))
             .collect();
         names.sort();
         if names.is_empty() {
