@@ -53,6 +53,9 @@ const NO_DEVICE: u32 = 0;
 /// Octets the kernel hands over at once at most. Cut into packets and sealed they fit the 65,507 octets of a burst for
 /// every link MTU from 800 octets on.
 const LARGEST_READ: u32 = 61_000;
+/// The limit with a rule between members. Sockets then size their packets for the protected interface, and the kernel would
+/// segment in software all that exceed the TUN device's limit.
+const LARGEST_DIVERTED_READ: u32 = 65_536;
 
 /// What decides about routes and rules.
 #[derive(PartialEq)]
@@ -149,15 +152,9 @@ impl Network {
         let (mut host, held) = self.host().await?;
         if plan.roster_groups().next().is_some() {
             host.main_routes = self.kernel.main_routes().await?;
-            if self
-                .basis
-                .as_ref()
-                .is_none_or(|it| it.host.main_routes.is_empty())
-            {
-                // Sockets size their segments for the protected interface, from which the mark diverts them.
-                for index in self.interface_indices().await? {
-                    self.fit_trains(index).await;
-                }
+            let before = self.basis.as_ref();
+            if before.is_none_or(|it| it.host.main_routes.is_empty()) {
+                self.limit_reads(tun_index, LARGEST_DIVERTED_READ).await;
             }
         }
         if self.held.is_some_and(|known| known != held) {
@@ -283,13 +280,13 @@ impl Network {
 
     /// Lets the kernel hand over only as much of a flow at once as fits one burst after sealing. With more, every read
     /// makes a full burst and a short one, which costs as much. A kernel that refuses only makes the data path slower.
-    pub async fn fit_trains(&self, device: u32) {
-        if let Err(error) = self
-            .kernel
-            .set_largest_segmentation(device, LARGEST_READ)
-            .await
-        {
-            tracing::debug!(%error, "reads of the TUN device are longer than a burst");
+    pub async fn fit_trains(&self, tun_index: u32) {
+        self.limit_reads(tun_index, LARGEST_READ).await;
+    }
+
+    async fn limit_reads(&self, tun_index: u32, bytes: u32) {
+        if let Err(error) = self.kernel.set_largest_segmentation(tun_index, bytes).await {
+            tracing::debug!(%error, "cannot set the size of reads from the TUN device");
         }
     }
 
