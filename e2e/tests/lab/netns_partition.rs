@@ -57,7 +57,7 @@ fn a_primary_that_is_cut_off_gives_way_and_follows_when_it_is_back() {
     let stood_still = report.longest_gap > Duration::from_millis(300);
     // The winner of the election hands over if the third key server has a higher priority.
     let priority = |name: &str| rig.lab.node(name).expect("node").priority;
-    let handed_over = still != old && priority(&still) != priority(&new);
+    let handed_over = still != old && priority(&still) > priority(&new);
     assert!(
         still == new || handed_over || stood_still,
         "one that comes back does not push out the other: {still} leads after {new}, {report:?}"
