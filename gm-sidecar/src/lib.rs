@@ -37,6 +37,9 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
+/// The directory of a node with the agent's sockets and the files of its members.
+const NODE_DIRECTORY: &str = "/run/getvpn/node";
+
 /// One thread: the control side is never busy, and a single thread keeps its order plain.
 fn executor() -> std::io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread()

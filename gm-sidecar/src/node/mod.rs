@@ -30,8 +30,7 @@ use crds::node_member::{NodeMember, PodName};
 use crds::pod as place;
 use serde::{Deserialize, Serialize};
 
-/// Directory of the node with the agent's socket and what belongs to its members.
-const DIRECTORY: &str = "/run/getvpn/node";
+use crate::NODE_DIRECTORY as DIRECTORY;
 
 /// A pod's network, and the member that it is to have.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

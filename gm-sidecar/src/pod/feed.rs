@@ -22,7 +22,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
 /// The socket on which the agent of a node relays the feeds. A member starts with a line that names the group.
 pub(crate) fn agent_socket() -> PathBuf {
-    PathBuf::from("/run/getvpn/node/feed.sock")
+    PathBuf::from(crate::NODE_DIRECTORY).join("feed.sock")
 }
 
 /// Calls `follow` again whenever it ends, and logs each new kind of error.
