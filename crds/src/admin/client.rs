@@ -19,8 +19,8 @@ pub use self::error::ClientError;
 use crate::admin::error::{ErrorBody, ErrorCode};
 use crate::admin::path;
 use crate::admin::request::{
-    AdmitRequest, DepartedRequest, EvictRequest, RekeyAccepted, RekeyRequest, SigningKeyExport,
-    SigningKeyExportRequest, SigningKeyImportRequest, SigningKeyRotationRequest,
+    AdmitRequest, DepartedRequest, EvictRequest, EvictTogetherRequest, RekeyAccepted, RekeyRequest,
+    SigningKeyExport, SigningKeyExportRequest, SigningKeyImportRequest, SigningKeyRotationRequest,
 };
 use crate::admin::status::{
     EvictedIdentity, GroupStatus, MemberRow, ServerStatus, SigningKeyStatus,
@@ -157,6 +157,19 @@ impl Client {
         request: &EvictRequest,
     ) -> Result<RekeyAccepted, ClientError> {
         self.request(Method::POST, &path::evict(name), request)
+            .await
+    }
+
+    /// Evicts a member, and excludes others with the same rekey.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] with [`ErrorCode::MemberNotFound`], or with [`ErrorCode::BadRequest`] by a key server of version 0.1.
+    pub async fn evict_together(
+        &self,
+        name: &str,
+        request: &EvictTogetherRequest,
+    ) -> Result<RekeyAccepted, ClientError> {
+        self.request(Method::POST, &path::evict_together(name), request)
             .await
     }
 

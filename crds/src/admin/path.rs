@@ -40,6 +40,11 @@ pub fn evict(name: &str) -> String {
     format!("/v1/groups/{name}/evict")
 }
 
+/// `POST` [`EvictTogetherRequest`](crate::admin::request::EvictTogetherRequest).
+pub fn evict_together(name: &str) -> String {
+    format!("/v1/groups/{name}/evict-together")
+}
+
 /// `GET`: [`EvictedIdentity`](crate::admin::status::EvictedIdentity)s.
 pub fn evicted(name: &str) -> String {
     format!("/v1/groups/{name}/evicted")

@@ -30,6 +30,22 @@ pub struct EvictRequest {
     pub member: String,
 }
 
+/// Body of `POST …/evict-together`: an eviction whose rekey also excludes other members.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct EvictTogetherRequest {
+    /// The member to evict, as in [`EvictRequest`].
+    pub member: String,
+    /// At most [`Self::MAX_OTHERS`] registered members, named in the same way. They get no new keys either, but may register
+    /// again if the group's policy admits them.
+    pub others: Vec<String>,
+}
+
+impl EvictTogetherRequest {
+    /// The keys that exclude this many others fit into one rekey, also in a full group.
+    pub const MAX_OTHERS: usize = 63;
+}
+
 /// Body of `POST …/admit`: an evicted identity may register again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]

@@ -12,7 +12,7 @@ use axum::routing::{delete, get, post, put};
 use crds::admin::error::{ErrorBody, ErrorCode};
 use crds::admin::path;
 use crds::admin::request::{
-    AdmitRequest, DepartedRequest, EvictRequest, RekeyAccepted, RekeyRequest,
+    AdmitRequest, DepartedRequest, EvictRequest, EvictTogetherRequest, RekeyAccepted, RekeyRequest,
 };
 use crds::admin::status::{EvictedIdentity, GroupStatus, MemberRow, ServerStatus};
 use crds::policy::{GroupPolicy, ValidatedPolicy};
@@ -39,6 +39,7 @@ pub fn router(runner: RunnerHandle, access: Access) -> Router {
         .route(&path::members(name), get(members))
         .route(&path::rekey(name), post(rekey))
         .route(&path::evict(name), post(evict))
+        .route(&path::evict_together(name), post(evict_together))
         .route(&path::evicted(name), get(evicted))
         .route(&path::admit(name), post(admit))
         .route(&path::departed(name), post(departed))
@@ -208,6 +209,26 @@ async fn evict(
     let member = body(request)?.member;
     let object = member.clone();
     let request = AdminRequest::Evict { group, member };
+    Ok(about(object, rekeyed(&runner, request).await))
+}
+
+async fn evict_together(
+    State(runner): State<RunnerHandle>,
+    Path(group): Path<String>,
+    request: Body<EvictTogetherRequest>,
+) -> Result<Response, Refusal> {
+    let EvictTogetherRequest { member, others } = body(request)?;
+    let limit = EvictTogetherRequest::MAX_OTHERS;
+    if others.len() > limit {
+        let message = format!("`others` may name at most {limit} members; send several requests");
+        return Err(refuse(ErrorCode::BadRequest, message));
+    }
+    let object = [std::slice::from_ref(&member), &others].concat().join(", ");
+    let request = AdminRequest::EvictTogether {
+        group,
+        member,
+        others,
+    };
     Ok(about(object, rekeyed(&runner, request).await))
 }
 

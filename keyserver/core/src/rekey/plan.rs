@@ -68,6 +68,8 @@ pub enum Change {
     /// The exclusion of a member, whatever its registration is by then.
     Evict {
         identity: MemberIdentity,
+        /// Members that the same rekey excludes. They are not added to the list of evicted members.
+        others: Vec<MemberIdentity>,
     },
 }
 
@@ -231,12 +233,17 @@ impl Draft<'_> {
                 self.bring_forward(|_| true)?;
                 self.retire_superseded();
             }
-            Change::Evict { identity } => {
+            Change::Evict { identity, others } => {
                 let Some(member) = group.members.by_identity(identity) else {
                     return Ok(false);
                 };
-                let others = group.members.also_called(identity);
-                let excluded: Vec<&Member> = std::iter::once(member).chain(others).collect();
+                let mut excluded = vec![member];
+                for name in std::iter::once(identity).chain(others) {
+                    excluded.extend(group.members.by_identity(name));
+                    excluded.extend(group.members.also_called(name));
+                }
+                let mut seen = BTreeSet::new();
+                excluded.retain(|it| seen.insert(it.registration_id));
                 self.replace_rekey_sa(&excluded)?;
             }
             Change::Policy(new) if **new == group.policy => return Ok(false),

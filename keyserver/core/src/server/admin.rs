@@ -45,6 +45,12 @@ pub enum AdminRequest {
         /// Identity or registration ID.
         member: String,
     },
+    /// Evicts a member, and excludes others with the same rekey. All of them must be registered.
+    EvictTogether {
+        group: String,
+        member: String,
+        others: Vec<String>,
+    },
     /// Lets an evicted identity register again.
     Admit {
         group: String,
@@ -238,7 +244,25 @@ impl KeyServer {
                 if state.members.evicted().contains(&identity) {
                     return Ok(self.desk.answered(self.evicted_before(group_id)));
                 }
-                self.want_for_admin(group_id, Change::Evict { identity })
+                let others = Vec::new();
+                self.want_for_admin(group_id, Change::Evict { identity, others })
+            }
+            AdminRequest::EvictTogether {
+                group,
+                member,
+                others,
+            } => {
+                let (group_id, state) = self.group_of(&group)?;
+                let find = |member: String| match state.members.named(&member) {
+                    Some(found) => Ok(found.identity.clone()),
+                    None => Err(AdminError::MemberNotFound {
+                        group: group.clone(),
+                        member,
+                    }),
+                };
+                let identity = find(member)?;
+                let others = others.into_iter().map(find).collect::<Result<_, _>>()?;
+                self.want_for_admin(group_id, Change::Evict { identity, others })
             }
             AdminRequest::Admit { group, member } => {
                 let (group_id, state) = self.group_of(&group)?;

@@ -140,7 +140,7 @@ impl KeyServer {
             (None, Some((_, need))) => Change::Due(need),
             (None, None) => return,
         };
-        if let Change::Evict { identity } = &change
+        if let Change::Evict { identity, .. } = &change
             && group.members.by_identity(identity).is_none()
         {
             let key = self.record_absent(now, group_id, identity.clone(), entropy);

@@ -78,7 +78,8 @@ impl KeyServer {
             return;
         }
         let name = identity.to_string();
-        let change = Change::Evict { identity };
+        let others = Vec::new();
+        let change = Change::Evict { identity, others };
         match self.planner(now, group_id).plan(&change, entropy) {
             Ok(None) => {}
             Ok(Some(rekey)) => {

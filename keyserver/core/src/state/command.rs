@@ -287,7 +287,7 @@ pub struct NewRekeySa {
     pub keying_material: SecretBytes,
     /// When it must have been replaced.
     pub ends: LogTime,
-    /// Registrations that are excluded: the one that is evicted, then others by the same certificate.
+    /// Registrations that are excluded: the one that is evicted, then others, which may register again.
     pub excluded: Vec<Excluded>,
     /// Change of the key tree that goes with the exclusion.
     pub tree: Option<TreeUpdate>,

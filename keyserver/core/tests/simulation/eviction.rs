@@ -303,3 +303,31 @@ fn who_is_admitted_after_a_change_of_all_keys_reads_nothing_from_before() {
     let (held, follows) = admitted_later(false);
     assert!(held > 0 && follows, "without it, it would");
 }
+
+#[test]
+fn several_members_are_excluded_with_as_many_rekeys_as_one() {
+    let mut world = World::new(3, 47);
+    world.put_policy(&policy()).expect("accepted");
+    world.join(9);
+    world.expects_traffic = true;
+    let name = |number| format!("m-{number}.member.getvpn");
+    let request = |others: [u8; 3]| AdminRequest::EvictTogether {
+        group: GROUP.to_owned(),
+        member: name(2),
+        others: others.map(name).into(),
+    };
+    let before = world.status().generation;
+    let refused = world.admin(request([5, 9, 77]));
+    assert!(matches!(refused, Err(AdminError::MemberNotFound { .. })));
+    world.admin(request([5, 9, 5])).expect("evicted");
+    world.advance(Duration::from_secs(2));
+    // One message replaces the key encryption key, and one the traffic keys.
+    assert_eq!(world.status().generation, before + 2);
+    assert_eq!(world.status().members, 6);
+    let now = world.now;
+    let current = world.member(1).outbound(now, 1).expect("a usable key");
+    for number in 1..=9 {
+        let stays = ![2, 5, 9].contains(&number);
+        assert_eq!(world.member(number).opens(now, current), stays, "{number}");
+    }
+}

@@ -1,6 +1,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use crds::admin::request::EvictTogetherRequest;
 use crds::identity::{IdentityKind, IdentityPattern};
 use gikev2::responder::Refusal;
 use gikev2::wire::{
@@ -436,6 +437,17 @@ fn a_member_of_a_large_group_can_be_evicted_after_many_others_left() {
         world.admin(request).expect("a rekey");
     }
     assert_eq!(departed(&mut world), 0);
+
+    let spread = (1..).map(|index| format!("m-{}", index * 30 + 2));
+    let evict = AdminRequest::EvictTogether {
+        group,
+        member: "m-2".to_owned(),
+        others: spread.take(EvictTogetherRequest::MAX_OTHERS).collect(),
+    };
+    world
+        .admin(evict)
+        .expect("the largest request fits into a rekey");
+    assert_eq!(world.status().members, 1_535);
 }
 
 #[test]

@@ -98,7 +98,7 @@ impl Group {
             if let Some(evicted) = excluded.next() {
                 self.members.evict(evicted);
             }
-            // The others came with the same certificate. It is of no use to them until the first is admitted again.
+            // Those of the others that have the same certificate cannot use it until the first is admitted again.
             for id in excluded {
                 self.members.take(id);
             }
