@@ -28,9 +28,10 @@ const SOON: Duration = Duration::from_secs(5);
 
 /// Keeps the labels of nodes, the readiness gates of pods and the labels of pods that leave up to date. Never returns.
 pub(crate) async fn keep_labels(context: Context) {
-    let mut touched = context.stores.pods.touched();
     let mut members = context.stores.members.touched();
     loop {
+        // The pass below covers everything that has happened so far.
+        let mut touched = context.stores.pods.touched();
         let wanted = is_wanted(&context);
         let gated = readiness_gate::update(&context).await;
         let released = running_pods::release(&context).await.and(gated);
@@ -41,13 +42,19 @@ pub(crate) async fn keep_labels(context: Context) {
                 SOON
             }
         };
-        let of_pods = news(&mut touched, |touch| match touch {
-            Touch::Seen(pod) => {
-                is_agent(pod) || leaving(pod).is_some() || readiness_gate::is_unset(pod)
+        let of_pods = async {
+            while let Ok(touch) = touched.recv().await {
+                let needs_full_pass = match &touch {
+                    Touch::Seen(pod) if is_agent(pod) || leaving(pod).is_some() => true,
+                    Touch::Seen(pod) => readiness_gate::initialize(&context, pod).await.is_err(),
+                    // It may have been the last one that held its node's label.
+                    Touch::Gone(pod) => is_agent(pod) || (!wanted && has_member_on_node(pod)),
+                };
+                if needs_full_pass {
+                    break;
+                }
             }
-            // It may have been the last one that held its node's label.
-            Touch::Gone(pod) => is_agent(pod) || (!wanted && has_member_on_node(pod)),
-        });
+        };
         // Many change at once when their group does: only one that speaks against what is known is worth a look at all.
         let of_members = news(&mut members, |touch| {
             let is_for = matches!(touch, Touch::Seen(it) if running_pods::is_on_node(it));

@@ -174,6 +174,7 @@ async fn endpoints(
             feeds,
             pod_events: enrolment::PodEvents::default(),
             judgements: enrolment::Judgements::default(),
+            agent_reviews: enrolment::ReviewCache::default(),
             refusals: Arc::default(),
         });
         let listener = bind("--enrolment-listen", arguments.enrolment_listen).await?;

@@ -70,20 +70,6 @@ pub(crate) fn namespaces(stores: &Stores, group: &GetVpnGroup) -> BTreeSet<Strin
     namespaces
 }
 
-/// Returns the namespaces whose objects the members in `namespace` depend on, itself included.
-pub(crate) fn linked(stores: &Stores, namespace: &str) -> BTreeSet<String> {
-    let members = stores.members.within(namespace);
-    let keys: BTreeSet<_> = members.iter().map(|it| GroupKey::of_member(it)).collect();
-    let mut linked = BTreeSet::from([namespace.to_owned()]);
-    for group in keys.into_iter().filter_map(|key| group(stores, key)) {
-        let namespaces = namespaces(stores, &group);
-        if namespaces.contains(namespace) {
-            linked.extend(namespaces);
-        }
-    }
-    linked
-}
-
 /// Returns the namespaces whose members the key servers admit; `None` if they admit all.
 pub(crate) fn admitted_namespaces(
     stores: &Stores,

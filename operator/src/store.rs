@@ -2,6 +2,10 @@
 //!
 //! One watch for each kind and each scope: a namespace that is looked after, or all of them.
 
+mod index;
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Debug;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
@@ -19,6 +23,9 @@ use tokio::sync::{broadcast, watch};
 use tokio::task::JoinSet;
 
 use crate::api::{Kind, Namespaced};
+use index::{Index, Keys};
+
+pub use index::Key;
 
 /// What happened to an object.
 #[derive(Clone, Debug)]
@@ -108,6 +115,7 @@ pub struct Objects<K: Kind> {
     scopes: Arc<BTreeMap<Option<String>, Store<K>>>,
     touched: broadcast::Sender<Touch<K>>,
     changes: Arc<Mutex<Changes>>,
+    index: Arc<Mutex<Index<K>>>,
     /// The stores' own way to wait wakes one of several who do.
     listed: watch::Receiver<Listed>,
 }
@@ -127,12 +135,17 @@ impl<K: Kind> Objects<K> {
 
     /// All objects in a namespace, by name.
     pub fn within(&self, namespace: &str) -> Vec<Arc<K>> {
-        self.select(|object| object.meta().namespace.as_deref() == Some(namespace))
+        self.find(&Key::Namespace(namespace.to_owned()))
     }
 
-    /// All objects, by namespace and name.
-    pub fn all(&self) -> Vec<Arc<K>> {
-        self.select(|_| true)
+    /// Returns the objects with a key, by namespace and name.
+    pub fn find(&self, key: &Key) -> Vec<Arc<K>> {
+        lock(&self.index).get(key)
+    }
+
+    /// Returns the number of objects.
+    pub fn count(&self) -> usize {
+        self.stores().map(Store::len).sum()
     }
 
     /// A number that rises with each change of an object in a namespace but for its status. Ask for it before the objects: then
@@ -142,9 +155,9 @@ impl<K: Kind> Objects<K> {
         changes.lists + changes.within.get(namespace).copied().unwrap_or_default()
     }
 
-    fn select(&self, wanted: impl Fn(&K) -> bool) -> Vec<Arc<K>> {
-        let found = self.stores().flat_map(Store::state);
-        let mut found: Vec<Arc<K>> = found.filter(|object| wanted(object)).collect();
+    /// All objects, by namespace and name.
+    pub fn all(&self) -> Vec<Arc<K>> {
+        let mut found: Vec<Arc<K>> = self.stores().flat_map(Store::state).collect();
         found.sort_by(|one, other| {
             let (one, other) = (one.meta(), other.meta());
             (&one.namespace, &one.name).cmp(&(&other.namespace, &other.name))
@@ -197,7 +210,18 @@ pub fn watch<K: Namespaced>(
     config: &watcher::Config,
     tasks: &mut JoinSet<()>,
 ) -> Objects<K> {
-    collect(scopes, tasks, |scope| {
+    watch_indexed(client, scopes, config, |_| Vec::new(), tasks)
+}
+
+/// Like [`watch()`], with further keys for [`Objects::find`].
+pub(crate) fn watch_indexed<K: Namespaced>(
+    client: &Client,
+    scopes: &[Option<String>],
+    config: &watcher::Config,
+    keys: Keys<K>,
+    tasks: &mut JoinSet<()>,
+) -> Objects<K> {
+    collect(scopes, keys, tasks, |scope| {
         let api = match scope {
             Some(namespace) => Api::namespaced(client.clone(), namespace),
             None => Api::all(client.clone()),
@@ -212,13 +236,17 @@ pub fn watch_global<K: Kind<Scope = ClusterResourceScope>>(
     config: &watcher::Config,
     tasks: &mut JoinSet<()>,
 ) -> Objects<K> {
-    collect(&[None], tasks, |_| {
-        watch_objects(Api::all(client.clone()), config.clone())
-    })
+    collect(
+        &[None],
+        |_| Vec::new(),
+        tasks,
+        |_| watch_objects(Api::all(client.clone()), config.clone()),
+    )
 }
 
 fn collect<K: Kind, S>(
     scopes: &[Option<String>],
+    keys: Keys<K>,
     tasks: &mut JoinSet<()>,
     stream: impl Fn(Option<&str>) -> S,
 ) -> Objects<K>
@@ -228,6 +256,7 @@ where
     let (touched, _) = broadcast::channel(4096);
     let (answers, listed) = watch::channel(Listed::new());
     let changes = Arc::default();
+    let index = Arc::new(Mutex::new(Index::new(keys)));
     let mut stores = BTreeMap::new();
     for scope in scopes {
         let (reader, writer) = store::<K>();
@@ -237,6 +266,7 @@ where
             writer,
             touched.clone(),
             Arc::clone(&changes),
+            Arc::clone(&index),
             scope.clone(),
             answers.clone(),
         ));
@@ -245,6 +275,7 @@ where
         scopes: Arc::new(stores),
         touched,
         changes,
+        index,
         listed,
     }
 }
@@ -255,12 +286,12 @@ async fn follow<K: Kind>(
     mut writer: Writer<K>,
     touched: broadcast::Sender<Touch<K>>,
     changes: Arc<Mutex<Changes>>,
+    index: Arc<Mutex<Index<K>>>,
     scope: Option<String>,
     listed: watch::Sender<Listed>,
 ) {
     let mut stream = std::pin::pin!(stream);
     let reader = writer.as_reader();
-    let mut before: Vec<Arc<K>> = Vec::new();
     while let Some(event) = stream.next().await {
         let mut event = match event {
             Ok(event) => event,
@@ -285,22 +316,28 @@ async fn follow<K: Kind>(
             // Nobody reads it, and it is often the largest part.
             object.meta_mut().managed_fields = None;
         }
-        if matches!(event, Event::Init) {
-            before = reader.state();
-        }
-        let known = match &event {
-            Event::Apply(object) => reader.get(&ObjectRef::from_obj(object)),
-            _ => None,
+        let affected = || match &event {
+            Event::Apply(object) | Event::Delete(object) => {
+                Vec::from_iter(reader.get(&ObjectRef::from_obj(object)))
+            }
+            Event::InitDone => reader.state(),
+            Event::Init | Event::InitApply(_) => Vec::new(),
         };
-        writer.apply_watcher_event(&event);
-        lock(&changes).count(&event, known.as_deref());
+        let before = affected();
+        {
+            // A reader that has seen the change in the store must also find it in the index.
+            let mut index = lock(&index);
+            writer.apply_watcher_event(&event);
+            index.replace(&before, &affected());
+        }
+        lock(&changes).count(&event, before.first().map(AsRef::as_ref));
         // Nobody listens while this replica does not lead.
         match event {
             Event::Apply(object) => drop(touched.send(Touch::Seen(Arc::new(object)))),
             Event::Delete(object) => drop(touched.send(Touch::Gone(Arc::new(object)))),
             Event::InitDone => {
                 listed.send_if_modified(|scopes| scopes.insert(scope.clone(), true) != Some(true));
-                for object in before.drain(..) {
+                for object in before {
                     if reader.get(&ObjectRef::from_obj(&*object)).is_none() {
                         drop(touched.send(Touch::Gone(object)));
                     }
@@ -342,88 +379,4 @@ fn is_same<K: Resource<DynamicType = ()>>(one: &K, other: &K) -> bool {
 /// Whether the API server refuses the list as such: it may not be read, or nothing can have the labels that are asked for.
 fn is_refused(error: &watcher::Error) -> bool {
     matches!(error, watcher::Error::InitialListFailed(kube::Error::Api(status)) if [400, 403].contains(&status.code))
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::stream;
-    use k8s_openapi::api::core::v1::ConfigMap;
-    use kube::core::Status;
-    use tokio::sync::oneshot;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn everybody_who_waits_for_the_first_list_is_woken() {
-        let mut tasks = JoinSet::new();
-        let (begin, begun) = oneshot::channel::<()>();
-        let begun = std::sync::Mutex::new(Some(begun));
-        let objects: Objects<ConfigMap> = collect(&[None], &mut tasks, |_| {
-            let begun = begun.lock().expect("one thread").take().expect("one scope");
-            let list = stream::once(async move {
-                let _ = begun.await;
-                Ok(Event::Init)
-            });
-            list.chain(stream::iter([Ok(Event::InitDone)]))
-                .chain(stream::pending())
-                .boxed()
-        });
-        let waiters: Vec<_> = (0..3)
-            .map(|_| {
-                let objects = objects.clone();
-                tokio::spawn(async move { objects.ready().await })
-            })
-            .collect();
-        tokio::task::yield_now().await;
-        begin.send(()).expect("it waits");
-        for waiter in waiters {
-            tokio::time::timeout(std::time::Duration::from_secs(60), waiter)
-                .await
-                .expect("woken")
-                .expect("no panic");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_namespace_that_may_not_be_listed_is_neither_waited_for_nor_taken_for_empty() {
-        let mut tasks = JoinSet::new();
-        let scopes = ["gone", "here"].map(|name| Some(name.to_owned()));
-        let objects: Objects<ConfigMap> = collect(&scopes, &mut tasks, |scope| {
-            let end = if scope == Some("here") {
-                Ok(Event::InitDone)
-            } else {
-                let status = Status::failure("no Role", "Forbidden").with_code(403);
-                let refusal = kube::Error::Api(status.boxed());
-                Err(watcher::Error::InitialListFailed(refusal))
-            };
-            stream::iter([Ok(Event::Init), end]).chain(stream::pending())
-        });
-        tokio::time::timeout(std::time::Duration::from_secs(60), objects.ready())
-            .await
-            .expect("ready");
-        assert!(objects.knows("here"));
-        assert!(!objects.knows("gone"));
-    }
-
-    #[test]
-    fn what_only_a_status_says_is_no_change() {
-        let object = |generation, app: &str| {
-            let object = serde_json::json!({ "metadata": {
-                "name": "web", "namespace": "wan", "generation": generation, "labels": { "app": app },
-            } });
-            serde_json::from_value::<ConfigMap>(object).expect("an object")
-        };
-        let mut changes = Changes::default();
-        let first = object(1, "web");
-        let mut count = |event, known: Option<&ConfigMap>| {
-            changes.count(&event, known);
-            changes.lists + changes.within.get("wan").copied().unwrap_or_default()
-        };
-        assert_eq!(count(Event::Apply(first.clone()), None), 1);
-        assert_eq!(count(Event::Apply(first.clone()), Some(&first)), 1);
-        assert_eq!(count(Event::Apply(object(2, "web")), Some(&first)), 2);
-        assert_eq!(count(Event::Apply(object(1, "shop")), Some(&first)), 3);
-        assert_eq!(count(Event::Delete(first.clone()), None), 4);
-        assert_eq!(count(Event::InitDone, None), 5);
-    }
 }

@@ -11,12 +11,13 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::Client;
 use kube::core::PartialObjectMeta;
 use kube::runtime::watcher;
+use operator_core::group_member::pods::addresses;
 use operator_core::labels;
 use operator_core::lists::distinct;
 use tokio::task::JoinSet;
 
 use crate::cli::Arguments;
-use crate::store::{self, Objects};
+use crate::store::{self, Key, Objects};
 
 /// Objects of the cluster, kept up to date by watches.
 #[derive(Clone)]
@@ -67,7 +68,7 @@ impl Stores {
             groups: store::watch(client, &scopes, &all, tasks),
             associations: store::watch(client, &scopes, &all, tasks),
             members: store::watch(client, &scopes, &all, tasks),
-            pods: store::watch(client, &scopes, &ours, tasks),
+            pods: store::watch_indexed(client, &scopes, &ours, pod_keys, tasks),
             sets: store::watch(client, &scopes, &managed, tasks),
             owned: Owned {
                 config_maps: store::watch(client, &scopes, &managed, tasks),
@@ -134,4 +135,10 @@ pub fn scopes(arguments: &Arguments) -> Vec<Option<String>> {
     }
     let names = distinct(arguments.watch_namespaces.iter().cloned());
     names.into_iter().map(Some).collect()
+}
+
+fn pod_keys(pod: &Pod) -> Vec<Key> {
+    let node = pod.spec.as_ref().and_then(|it| it.node_name.clone());
+    let addresses = addresses(pod).into_iter().map(Key::Address);
+    addresses.chain(node.map(Key::Node)).collect()
 }

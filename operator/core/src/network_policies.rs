@@ -69,6 +69,51 @@ pub fn allowed<'a>(
     allowed
 }
 
+/// Returns whether what `policy` allows a pod can depend on the members in a namespace.
+pub fn depends_on(
+    pod: &Pod,
+    policy: &NetworkPolicy,
+    namespace: &str,
+    namespace_labels: &Labels,
+) -> bool {
+    let applies =
+        |it: &&NetworkPolicySpec| selects(it.pod_selector.as_ref(), labels::of(&pod.metadata));
+    let Some(spec) = policy.spec.as_ref().filter(applies) else {
+        return false;
+    };
+    // getvpn's own policies select only key servers and the operator.
+    if transport::is_ours(policy) {
+        return false;
+    }
+    let (ingress, mut egress) = (spec.ingress.iter().flatten(), spec.egress.iter().flatten());
+    let mut peers = ingress
+        .flat_map(|it| &it.from)
+        .chain(egress.clone().flat_map(|it| &it.to))
+        .flatten();
+    peers.any(|peer| selects_namespace(pod, peer, Some(namespace), namespace_labels))
+        || egress.any(|rule| {
+            rule.to.as_ref().is_none_or(Vec::is_empty) && rule.ports.iter().flatten().any(is_named)
+        })
+}
+
+/// Returns whether `peer`, in a policy for `own`, selects pods of a namespace.
+fn selects_namespace(
+    own: &Pod,
+    peer: &NetworkPolicyPeer,
+    name: Option<&str>,
+    labels: &Labels,
+) -> bool {
+    peer.ip_block.is_none()
+        && match &peer.namespace_selector {
+            Some(selector) => selects(Some(selector), labels),
+            None => name == own.metadata.namespace.as_deref(),
+        }
+}
+
+fn is_named(port: &NetworkPolicyPort) -> bool {
+    matches!(port.port, Some(IntOrString::String(_)))
+}
+
 /// Whether a policy limits what comes in, and what goes out.
 fn directions(spec: &NetworkPolicySpec) -> (bool, bool) {
     match &spec.policy_types {
@@ -135,7 +180,7 @@ impl Scene<'_> {
         }
         // A name stands for another port at each pod.
         let mut named = wanted.to_vec();
-        named.retain(|port| matches!(port.port, Some(IntOrString::String(_))));
+        named.retain(is_named);
         if named.is_empty() {
             return found;
         }
@@ -176,13 +221,12 @@ impl Scene<'_> {
     fn selected(&self, peers: &[NetworkPolicyPeer]) -> Vec<&PolicyPod<'_>> {
         let selects_pod = |peer: &NetworkPolicyPeer, member: &PolicyPod<'_>| {
             let metadata = &member.pod.metadata;
-            let in_namespace = match &peer.namespace_selector {
-                Some(selector) => selects(Some(selector), member.namespace),
-                None => metadata.namespace == self.own.pod.metadata.namespace,
-            };
-            peer.ip_block.is_none()
-                && in_namespace
-                && selects(peer.pod_selector.as_ref(), labels::of(metadata))
+            selects_namespace(
+                self.own.pod,
+                peer,
+                metadata.namespace.as_deref(),
+                member.namespace,
+            ) && selects(peer.pod_selector.as_ref(), labels::of(metadata))
         };
         let members = self.members.iter();
         let selected = members

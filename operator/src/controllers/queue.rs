@@ -9,6 +9,7 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use futures::Stream;
 use kube::ResourceExt;
 use kube::runtime::reflector::ObjectRef;
+use operator_core::sharing::GroupKey;
 use runtime::lock;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -62,25 +63,27 @@ impl<K: Kind> Queue<K> {
 /// How long the changes of a group's pods are gathered. Its members are counted again once, however many come and go.
 const GATHERED: Duration = Duration::from_millis(500);
 
-/// Groups whose members may have changed, by namespace and name.
+/// Counting visits every pod, so a large cluster gathers changes for longer: ten seconds with 5,000 pods.
+const GATHERED_PER_POD: Duration = Duration::from_millis(2);
+
+/// The namespaces and names of objects.
+type Names = BTreeSet<(String, String)>;
+
+/// The GroupMembers whose pods have changed, and their groups.
 #[derive(Default)]
 pub(super) struct Census {
-    groups: Mutex<BTreeSet<(String, String)>>,
+    pending: Mutex<(Names, Names)>,
     called: Notify,
 }
 
 impl Census {
-    /// Asks for the members of a group to be counted.
-    pub(super) fn call(&self, namespace: &str, group: &str) {
-        lock(&self.groups).insert((namespace.to_owned(), group.to_owned()));
+    /// Asks for the pods of a GroupMember and of its group to be counted.
+    pub(super) fn call(&self, member: &GroupMember) {
+        let (members, groups) = &mut *lock(&self.pending);
+        let group = GroupKey::of_member(member);
+        members.insert((member.namespace().unwrap_or_default(), member.name_any()));
+        groups.insert((group.namespace.to_owned(), group.name.to_owned()));
         self.called.notify_one();
-    }
-
-    /// The groups to count, as soon as there are some and what belongs to their changes has followed.
-    async fn next(&self) -> BTreeSet<(String, String)> {
-        self.called.notified().await;
-        tokio::time::sleep(GATHERED).await;
-        std::mem::take(&mut *lock(&self.groups))
     }
 }
 
@@ -94,10 +97,17 @@ pub(super) struct Queues {
 }
 
 impl Queues {
-    /// Passes groups on to their queue whose members are to be counted, for ever.
-    pub(super) async fn count_members(&self) {
+    /// Queues the objects whose pods are to be counted, and never returns. `pods` returns the number of all pods.
+    pub(super) async fn count_members(&self, pods: impl Fn() -> usize) {
         loop {
-            for (namespace, group) in self.census.next().await {
+            self.census.called.notified().await;
+            let pods = u32::try_from(pods()).unwrap_or(u32::MAX);
+            tokio::time::sleep(GATHERED.max(GATHERED_PER_POD * pods)).await;
+            let (members, groups) = std::mem::take(&mut *lock(&self.census.pending));
+            for (namespace, member) in members {
+                self.members.push(&namespace, &member);
+            }
+            for (namespace, group) in groups {
                 self.groups.push(&namespace, &group);
             }
         }
@@ -122,9 +132,11 @@ mod tests {
         let queues = std::sync::Arc::new(Queues::default());
         let mut groups = queues.groups.receive();
         let counting = queues.clone();
-        tokio::spawn(async move { counting.count_members().await });
+        tokio::spawn(async move { counting.count_members(|| 4).await });
         for group in ["voice", "voice", "data", "voice"] {
-            queues.census.call("site", group);
+            let spec = serde_json::json!({ "groupRef": { "name": group } });
+            let spec = serde_json::from_value(spec).expect("a spec");
+            queues.census.call(&GroupMember::new("all", spec));
         }
         let mut counted = Vec::new();
         while let Ok(Some(group)) = tokio::time::timeout(GATHERED * 4, groups.next()).await {

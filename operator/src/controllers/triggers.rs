@@ -70,8 +70,8 @@ pub(super) fn start(context: &Context, queues: &Arc<Queues>, tasks: &mut JoinSet
             pod(queues, stores, &object);
         }
     });
-    let counting = queues.clone();
-    tasks.spawn(async move { counting.count_members().await });
+    let (counting, pods) = (queues.clone(), stores.pods.clone());
+    tasks.spawn(async move { counting.count_members(|| pods.count()).await });
 }
 
 /// Everything that names such a group.
@@ -104,9 +104,7 @@ fn pod(queues: &Queues, stores: &Stores, pod: &Pod) {
         let all = stores.members.within(&namespace);
         let all = Selectors::new(all.iter().map(AsRef::as_ref));
         for member in concerned(pod, &all) {
-            queues.members.push(&namespace, &member.name_any());
-            let group = GroupKey::of_member(member);
-            queues.census.call(group.namespace, group.name);
+            queues.census.call(member);
         }
     }
 }

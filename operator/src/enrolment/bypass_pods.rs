@@ -198,7 +198,7 @@ mod tests {
     use serde_json::{Value, json};
     use tokio::sync::Semaphore;
 
-    use super::super::changes::Listeners;
+    use super::super::changes::Scope;
     use super::*;
     use crate::cli::Arguments;
     use crate::metrics::Metrics;
@@ -251,8 +251,8 @@ mod tests {
         context.stores.members.ready().await;
         let member = context.stores.members.get("shop", "web").expect("listed");
         assert_eq!(found.ends(&context, &member), None);
-        let mut news = Listeners::default();
-        news.follow(&changes, || ["shop".to_owned()].into());
+        let mut news = changes.listeners();
+        news.add(Scope::Settings("shop".to_owned()));
         told.add_permits(1);
         news.next().await;
         let address = "10.0.0.9".parse().expect("an address");

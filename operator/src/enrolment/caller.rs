@@ -93,7 +93,18 @@ async fn user(enrolment: &Enrolment, headers: &HeaderMap) -> Result<UserInfo, Re
         .and_then(|value| value.to_str().ok())
         .and_then(|value| value.strip_prefix("Bearer "))
         .ok_or_else(|| rejected("the request has no `Authorization: Bearer TOKEN`"))?;
-    review(&enrolment.context.client, &enrolment.judgements, token).await
+    let (context, now) = (&enrolment.context, runtime::clock::now());
+    // A token is revoked when its pod is deleted.
+    let has_pod =
+        |user: &UserInfo| bound_pod(user).is_some_and(|key| watched(context, &key).is_some());
+    if let Some(user) = enrolment.agent_reviews.get(token, now).filter(has_pod) {
+        return Ok(user);
+    }
+    let user = review(&context.client, &enrolment.judgements, token).await?;
+    if node_of_agent(&user, &context.arguments.namespace).is_some() {
+        enrolment.agent_reviews.insert(token, user.clone(), now);
+    }
+    Ok(user)
 }
 
 /// A caller that may be a node agent asking for itself.

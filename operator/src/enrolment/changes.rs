@@ -1,16 +1,17 @@
-//! Tells those who wait that configurations may have changed, each of what concerns its own namespace.
+//! Wakes the requests that wait for a new configuration when something that they have read changes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use crds::v1alpha1::GroupMember;
+use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use futures::future::select_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use operator_core::group_member::pods::has_ended;
 use operator_core::labels;
 use operator_core::node_context::{place, probe_sources};
+use operator_core::selection::is_gateway;
 use operator_core::services::{Candidate, SERVICE_NAME};
 use operator_core::sharing::GroupKey;
 use runtime::lock;
@@ -27,7 +28,18 @@ pub(super) const TOGETHER: Duration = Duration::from_millis(100);
 /// Where the Service of the API server is, and how it is called.
 pub(super) const API_SERVER: (&str, &str) = ("default", "kubernetes");
 
-/// What happened in the namespaces in which somebody waits. Clones share it.
+/// Objects that a request can wait for.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Scope {
+    /// Everything in a namespace.
+    Namespace(String),
+    /// Everything in a namespace except member pods and endpoints, which change all the time.
+    Settings(String),
+    /// One pod, by its UID.
+    Pod(String),
+}
+
+/// The scopes that requests wait for. Clones share them.
 #[derive(Clone, Default)]
 pub struct Changes {
     known: Arc<Mutex<Known>>,
@@ -37,49 +49,71 @@ pub struct Changes {
 struct Known {
     /// Changes until now, anywhere.
     count: u64,
-    namespaces: HashMap<String, Namespace>,
+    scopes: HashMap<Scope, Watched>,
     /// Passes every change on to the feed.
     all: Option<broadcast::Sender<Option<String>>>,
 }
 
-struct Namespace {
+struct Watched {
     /// The change that was the last one here.
     last: watch::Sender<u64>,
     /// The Services that its members may have to translate, as they were after a change.
     services: Option<(u64, Arc<[Candidate]>)>,
 }
 
-/// Listens to some namespaces.
-#[derive(Default)]
-pub(super) struct Listeners(HashMap<String, watch::Receiver<u64>>);
+/// The scopes that one request depends on.
+pub(super) struct Listeners {
+    changes: Changes,
+    receivers: HashMap<Scope, watch::Receiver<u64>>,
+}
+
+impl Drop for Listeners {
+    fn drop(&mut self) {
+        let mut known = self.changes.known();
+        for (scope, receiver) in self.receivers.drain() {
+            drop(receiver);
+            if known
+                .scopes
+                .get(&scope)
+                .is_some_and(|it| it.last.is_closed())
+            {
+                known.scopes.remove(&scope);
+            }
+        }
+    }
+}
 
 impl Listeners {
-    /// Marks all changes as seen, and also listens to the namespaces that `wanted` returns.
-    pub(super) fn follow(&mut self, changes: &Changes, wanted: impl Fn() -> BTreeSet<String>) {
-        for last in self.0.values_mut() {
-            last.mark_unchanged();
-        }
-        // A change before the subscription may have added another namespace.
-        loop {
-            let before = self.0.len();
-            for namespace in wanted() {
-                let entry = self.0.entry(namespace);
-                entry.or_insert_with_key(|namespace| changes.within(namespace));
-            }
-            if self.0.len() == before {
-                return;
-            }
-        }
+    /// Listens to a scope from now on. Call it before reading the scope's objects, so that no change is missed.
+    pub(super) fn add(&mut self, scope: Scope) {
+        self.receivers.entry(scope).or_insert_with_key(|scope| {
+            let mut known = self.changes.known();
+            let count = known.count;
+            let watched = known
+                .scopes
+                .entry(scope.clone())
+                .or_insert_with(|| Watched {
+                    last: watch::Sender::new(count),
+                    services: None,
+                });
+            watched.last.subscribe()
+        });
     }
 
     /// Waits for a change that was not seen, and then for those that belong to it.
     pub(super) async fn next(&mut self) {
-        let changes = self.0.values_mut().map(|last| Box::pin(last.changed()));
+        let changes = self
+            .receivers
+            .values_mut()
+            .map(|last| Box::pin(last.changed()));
         if select_all(changes).await.0.is_err() {
             // The process ends.
             std::future::pending::<()>().await;
         }
         tokio::time::sleep(TOGETHER).await;
+        self.receivers
+            .values_mut()
+            .for_each(watch::Receiver::mark_unchanged);
     }
 }
 
@@ -97,18 +131,11 @@ impl Changes {
         all.subscribe()
     }
 
-    /// Listens to a namespace from now on.
-    fn within(&self, namespace: &str) -> watch::Receiver<u64> {
-        let mut known = self.known();
-        let count = known.count;
-        let here = known
-            .namespaces
-            .entry(namespace.to_owned())
-            .or_insert_with(|| Namespace {
-                last: watch::channel(count).0,
-                services: None,
-            });
-        here.last.subscribe()
+    pub(super) fn listeners(&self) -> Listeners {
+        Listeners {
+            changes: self.clone(),
+            receivers: HashMap::new(),
+        }
     }
 
     /// The Services that members of a namespace may have to translate. `find` looks once after each change, for all who
@@ -118,9 +145,10 @@ impl Changes {
         namespace: &str,
         find: impl FnOnce() -> Vec<Candidate>,
     ) -> Arc<[Candidate]> {
+        let scope = Scope::Namespace(namespace.to_owned());
         let before = {
             let known = self.known();
-            let here = known.namespaces.get(namespace);
+            let here = known.scopes.get(&scope);
             let last = here.map(|here| *here.last.borrow());
             if let Some((at, services)) = here.and_then(|here| here.services.as_ref())
                 && last == Some(*at)
@@ -131,33 +159,36 @@ impl Changes {
         };
         let found: Arc<[Candidate]> = find().into();
         if let Some(before) = before
-            && let Some(here) = self.known().namespaces.get_mut(namespace)
+            && let Some(here) = self.known().scopes.get_mut(&scope)
         {
             here.services = Some((before, found.clone()));
         }
         found
     }
 
-    /// Something happened in a namespace, or something that concerns all. Where nobody waits nothing is kept.
+    /// Reports a change of the settings of a namespace, or one that concerns all.
     pub(super) fn touch(&self, namespace: Option<&str>) {
+        self.notify(
+            namespace,
+            namespace.map(|it| Scope::Settings(it.to_owned())),
+        );
+    }
+
+    /// Wakes the requests that wait for the whole `namespace` or for `part`. Without a namespace, it wakes all.
+    fn notify(&self, namespace: Option<&str>, part: Option<Scope>) {
         let mut known = self.known();
         if let Some(all) = &known.all {
             // Only the leader listens.
             let _ = all.send(namespace.map(str::to_owned));
         }
         known.count = known.count.wrapping_add(1);
-        let count = known.count;
-        let awaited = |here: &Namespace| {
-            here.last.send_replace(count);
-            here.last.receiver_count() > 0
-        };
+        let wake = |watched: &Watched| watched.last.send_modify(|last| *last = known.count);
         match namespace {
             Some(name) => {
-                if !known.namespaces.get(name).is_some_and(awaited) {
-                    known.namespaces.remove(name);
-                }
+                let scopes = part.into_iter().chain([Scope::Namespace(name.to_owned())]);
+                scopes.filter_map(|it| known.scopes.get(&it)).for_each(wake);
             }
-            None => known.namespaces.retain(|_, here| awaited(here)),
+            None => known.scopes.values().for_each(wake),
         }
     }
 }
@@ -165,28 +196,86 @@ impl Changes {
 /// Listens to everything that configurations are made from, as `tasks`.
 pub fn follow(stores: &Stores, tasks: &mut JoinSet<()>) -> Changes {
     let changes = Changes::default();
-    listen_in(&stores.groups, stores, &changes, tasks, with_foreign);
-    listen_in(&stores.associations, stores, &changes, tasks, with_foreign);
+    let formations_lost = |group: &GetVpnGroup| {
+        let key_servers = group.status.as_ref().and_then(|it| it.key_servers.as_ref());
+        store::hash((spec(group), key_servers.map(|it| it.formations_lost)))
+    };
+    listen_in(
+        &stores.groups,
+        stores,
+        &changes,
+        tasks,
+        formations_lost,
+        with_foreign,
+    );
+    listen_in(
+        &stores.associations,
+        stores,
+        &changes,
+        tasks,
+        spec,
+        with_foreign,
+    );
+    let role = |member: &GroupMember| store::hash((spec(member), is_gateway(member)));
     // All members of a group listen to its namespace.
-    listen_in(&stores.members, stores, &changes, tasks, |_, member| {
-        let own = member.metadata.namespace.clone();
-        own.into_iter().chain([group_namespace(member)]).collect()
-    });
-    listen(&stores.pods, &changes, tasks, pod_changes());
-    listen(&stores.services, &changes, tasks, |_| true);
-    listen(&stores.slices, &changes, tasks, |_| true);
-    listen(&stores.network_policies, &changes, tasks, |_| true);
+    listen_in(
+        &stores.members,
+        stores,
+        &changes,
+        tasks,
+        role,
+        |_, member| {
+            let own = member.metadata.namespace.clone();
+            own.into_iter().chain([group_namespace(member)]).collect()
+        },
+    );
+    listen(&stores.pods, &changes, tasks, pod_changes(), pod_scope);
+    listen(&stores.services, &changes, tasks, |_| true, settings);
+    listen(&stores.slices, &changes, tasks, |_| true, |_| None);
+    listen(
+        &stores.network_policies,
+        &changes,
+        tasks,
+        |_| true,
+        settings,
+    );
     if let Some(namespaces) = &stores.namespaces {
         // NetworkPolicies and `allowedNamespaces` select namespaces by their labels.
-        listen_in(namespaces, stores, &changes, tasks, |stores, namespace| {
-            let name = namespace.metadata.name.clone().unwrap_or_default();
-            let members = stores.members.within(&name);
-            let of_groups = members.iter().map(|it| group_namespace(it));
-            of_groups.chain([name]).collect()
-        });
+        listen_in(
+            namespaces,
+            stores,
+            &changes,
+            tasks,
+            spec,
+            |stores, namespace| {
+                let name = namespace.metadata.name.clone().unwrap_or_default();
+                let members = stores.members.within(&name);
+                let of_groups = members.iter().map(|it| group_namespace(it));
+                of_groups.chain([name]).collect()
+            },
+        );
     }
-    listen(&stores.nodes, &changes, tasks, node_changes());
+    listen(&stores.nodes, &changes, tasks, node_changes(), settings);
     changes
+}
+
+/// Returns a hash that changes with everything in an object except its status.
+fn spec<K: Kind>(object: &K) -> u64 {
+    let meta = object.meta();
+    let written = (meta.generation, &meta.labels, &meta.annotations);
+    store::hash((&meta.uid, written, meta.deletion_timestamp.is_some()))
+}
+
+fn settings(object: &ObjectMeta) -> Option<Scope> {
+    object.namespace.clone().map(Scope::Settings)
+}
+
+/// The addresses of key servers are settings.
+fn pod_scope(pod: &ObjectMeta) -> Option<Scope> {
+    match labels::role(pod) {
+        Some(labels::KEY_SERVER) => settings(pod),
+        _ => pod.uid.clone().map(Scope::Pod),
+    }
 }
 
 /// Tells whether configurations may differ because of a node. Every node reports again and again that it is there, and in a
@@ -219,25 +308,32 @@ fn listen<K: Kind>(
     changes: &Changes,
     tasks: &mut JoinSet<()>,
     mut news: impl FnMut(&Touch<K>) -> bool + Send + 'static,
+    scope: fn(&ObjectMeta) -> Option<Scope>,
 ) {
     let changes = changes.clone();
     tasks.spawn(store::listen(objects.touched(), move |touch| match touch {
-        Some(touch) if news(&touch) => changes.touch(concerned(touch.object().meta())),
+        Some(touch) if news(&touch) => {
+            let object = touch.object().meta();
+            changes.notify(concerned(object), scope(object));
+        }
         Some(_) => {}
         None => changes.touch(None),
     }));
 }
 
-/// Passes on each change to the namespaces that `concerned` returns.
+/// Passes on each change of `mark` to the namespaces that `concerned` returns.
 fn listen_in<K: Kind>(
     objects: &Objects<K>,
     stores: &Stores,
     changes: &Changes,
     tasks: &mut JoinSet<()>,
+    mark: fn(&K) -> u64,
     concerned: fn(&Stores, &K) -> BTreeSet<String>,
 ) {
     let (stores, changes) = (stores.clone(), changes.clone());
+    let mut changed = store::changed_in(mark);
     tasks.spawn(store::listen(objects.touched(), move |touch| match touch {
+        Some(touch) if !changed(&touch) => {}
         Some(touch) => {
             for namespace in concerned(&stores, touch.object()) {
                 changes.touch(Some(&namespace));
@@ -269,95 +365,4 @@ fn concerned(object: &ObjectMeta) -> Option<&str> {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::cell::Cell;
-
-    use super::*;
-
-    fn object(namespace: Option<&str>, name: &str) -> ObjectMeta {
-        ObjectMeta {
-            namespace: namespace.map(str::to_owned),
-            name: Some(name.to_owned()),
-            ..ObjectMeta::default()
-        }
-    }
-
-    #[test]
-    fn only_those_are_woken_whom_a_change_concerns() {
-        let changes = Changes::default();
-        let (mut red, mut blue) = (changes.within("red"), changes.within("blue"));
-        let mut woken = |object: &ObjectMeta| {
-            changes.touch(concerned(object));
-            let woken = [&red, &blue].map(|one| one.has_changed().expect("a sender"));
-            red.mark_unchanged();
-            blue.mark_unchanged();
-            woken
-        };
-        assert_eq!(woken(&object(Some("red"), "web-0")), [true, false]);
-        assert_eq!(woken(&object(Some("default"), "web-0")), [false, false]);
-        assert_eq!(woken(&object(Some("default"), "kubernetes")), [true, true]);
-        assert_eq!(woken(&object(None, "node-1")), [true, true]);
-    }
-
-    #[test]
-    fn a_node_wakes_members_when_it_moved_and_not_when_it_says_that_it_is_there() {
-        let mut changed = node_changes();
-        let mut seen = |address: &str, heard: &str| {
-            let node = serde_json::from_value(serde_json::json!({
-                "metadata": { "name": "node-1", "resourceVersion": heard },
-                "status": {
-                    "addresses": [{ "type": "InternalIP", "address": address }],
-                    "conditions": [{ "type": "Ready", "status": "True", "lastHeartbeatTime": heard }],
-                },
-            }));
-            changed(&Touch::Seen(Arc::new(node.expect("a node"))))
-        };
-        assert!(seen("192.0.2.1", "2030-01-01T00:00:00Z"));
-        assert!(!seen("192.0.2.1", "2030-01-01T00:05:00Z"));
-        assert!(seen("192.0.2.2", "2030-01-01T00:10:00Z"));
-    }
-
-    #[test]
-    fn a_pod_wakes_members_when_it_has_an_address_and_not_when_its_containers_start() {
-        let mut changed = pod_changes();
-        let mut seen = |address: &str, phase: &str, started: bool| {
-            let pod = serde_json::from_value(serde_json::json!({
-                "metadata": { "namespace": "wan", "name": "web-0", "uid": "1" },
-                "status": {
-                    "phase": phase,
-                    "podIP": address,
-                    "containerStatuses": [{
-                        "name": "web", "image": "", "imageID": "", "restartCount": 0, "ready": started,
-                    }],
-                },
-            }));
-            changed(&Touch::Seen(Arc::new(pod.expect("a pod"))))
-        };
-        assert!(seen("10.0.0.9", "Pending", false));
-        assert!(!seen("10.0.0.9", "Running", true));
-        assert!(seen("10.0.0.10", "Running", true));
-        assert!(seen("10.0.0.10", "Succeeded", false));
-    }
-
-    #[test]
-    fn services_are_looked_for_once_after_each_change_and_kept_while_somebody_waits() {
-        let (changes, looks) = (Changes::default(), Cell::new(0));
-        let look = || {
-            changes.services("red", || {
-                looks.set(looks.get() + 1);
-                Vec::new()
-            });
-            looks.get()
-        };
-        let waits = changes.within("red");
-        assert_eq!([look(), look()], [1, 1]);
-        changes.touch(Some("blue"));
-        assert_eq!(look(), 1);
-        changes.touch(Some("red"));
-        assert_eq!([look(), look()], [2, 2]);
-        drop(waits);
-        changes.touch(Some("red"));
-        assert!(changes.known().namespaces.is_empty());
-        assert_eq!([look(), look()], [3, 4]);
-    }
-}
+mod tests;

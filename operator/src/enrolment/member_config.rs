@@ -1,7 +1,8 @@
 //! The configuration of a pod's member, from everything that the watches show.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashSet};
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -11,7 +12,6 @@ use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, MulticastDeli
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
-use kube::runtime::reflector::Store;
 use operator_core::bypass_pods::written_out;
 use operator_core::group_member::pods::{MemberPod as MemberState, addresses, has_member_on_node};
 use operator_core::injection::{Catalog, Joined, joined};
@@ -31,9 +31,10 @@ use operator_core::sharing::{GroupKey, requires_node};
 use operator_core::{fingerprint, labels, names};
 
 use super::caller::Caller;
-use super::changes::API_SERVER;
+use super::changes::{API_SERVER, Listeners, Scope};
 use super::{Enrolment, Refused, network_policies};
 use crate::context::Context;
+use crate::store::Key;
 use crate::stores::Stores;
 use crate::{group_pods, sharing};
 
@@ -53,8 +54,19 @@ pub(super) fn of(
     caller: &Caller,
     held: &[u32],
 ) -> Result<PodMember, Refused> {
+    watch(enrolment, caller, held, &mut enrolment.changes.listeners())
+}
+
+/// Like [`of`], and adds what the result depends on to `listeners`.
+pub(super) fn watch(
+    enrolment: &Enrolment,
+    caller: &Caller,
+    held: &[u32],
+    listeners: &mut Listeners,
+) -> Result<PodMember, Refused> {
     let context = &enrolment.context;
     let (stores, namespace) = (&context.stores, caller.key.namespace.as_str());
+    listeners.add(Scope::Settings(namespace.to_owned()));
     if !stores.knows(namespace) {
         return Err(Refused::not_ready(
             "the operator may not list the objects of the namespace",
@@ -78,27 +90,41 @@ pub(super) fn of(
     let groups = joined.members.iter();
     let groups = groups.map(|member| group_and_host(stores, catalog, pod, member));
     let groups = groups.collect::<Result<Vec<_>, _>>()?;
+    let mut lists_pods = !caller.follows_feed;
+    for (member, (group, _)) in joined.members.iter().zip(&groups) {
+        listeners.add(Scope::Settings(GroupKey::of(group).namespace.to_owned()));
+        lists_pods |= !member.spec.bypass_pods.is_empty() || copies_multicast(group);
+    }
+    let namespaces = LazyCell::new(|| -> BTreeSet<String> {
+        let of_groups = groups
+            .iter()
+            .flat_map(|(group, _)| sharing::namespaces(stores, group));
+        of_groups.chain([namespace.to_owned()]).collect()
+    });
+    if lists_pods {
+        for name in namespaces.iter() {
+            listeners.add(Scope::Namespace(name.clone()));
+        }
+    }
     let whole = (joined.members.iter().zip(&groups))
         .map(|(member, (group, host))| membership(enrolment, member, group, host))
         .collect::<Result<Vec<_>, _>>()?;
-    let namespaces: BTreeSet<String> = groups
-        .iter()
-        .flat_map(|(group, _)| sharing::namespaces(stores, group))
-        .chain([namespace.to_owned()])
-        .collect();
     let addresses = addresses(pod);
     let (mut surroundings, place) = around(context, caller);
     let mut services = Vec::new();
-    for other in namespaces.iter().filter(|_| !caller.follows_feed) {
-        let found = (enrolment.changes).services(other, || self::services(context, other));
-        if other == namespace {
-            services.extend_from_slice(&found);
-        } else {
-            services.extend(found.iter().map(Candidate::for_other_namespaces));
+    if !caller.follows_feed {
+        for other in namespaces.iter() {
+            let found = (enrolment.changes).services(other, || self::services(context, other));
+            if other == namespace {
+                services.extend_from_slice(&found);
+            } else {
+                services.extend(found.iter().map(Candidate::for_other_namespaces));
+            }
         }
     }
     let own: Vec<&GroupMember> = whole.iter().map(|it| &*it.member).collect();
-    surroundings.network_policies = network_policies::of(stores, caller, &own, &namespaces)?;
+    surroundings.network_policies =
+        network_policies::of(stores, caller, &own, || &*namespaces, listeners)?;
     let left_to_node = left_to_node(&own, catalog.associations(), &surroundings);
     let translated = for_place(&services, &place, &left_to_node);
     let identity = PodIdentity {
@@ -242,9 +268,7 @@ fn membership<'a>(
         })
         .map(|service| cluster_addresses(&service))
         .unwrap_or_default();
-    // Copies of multicast go to the addresses of the members.
-    let copies = group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication;
-    let receivers = copies.then(|| taking_part(&enrolment.context, group));
+    let receivers = copies_multicast(group).then(|| taking_part(&enrolment.context, group));
     Ok(Membership {
         member: with_bypass_pods(enrolment, member, group)?,
         group,
@@ -253,6 +277,11 @@ fn membership<'a>(
         register,
         receivers: receivers.unwrap_or_default(),
     })
+}
+
+/// Returns whether members send a copy of each multicast packet to every other member.
+fn copies_multicast(group: &GetVpnGroup) -> bool {
+    group.spec.multicast_delivery == MulticastDelivery::HeadEndReplication
 }
 
 /// The GroupMember with the addresses of the pods that it talks to unencrypted. Those that take part in its group are left
@@ -311,9 +340,7 @@ fn around(context: &Context, caller: &Caller) -> (Surroundings, Place) {
     };
     let mut node_addresses = host_addresses;
     if let Some(node) = &node {
-        let all = stores.pods.stores().flat_map(Store::state);
-        let of_pods: HashSet<IpAddr> = all.flat_map(|pod| addresses(&pod)).collect();
-        let is_pod = |address| of_pods.contains(&address);
+        let is_pod = |address| !stores.pods.find(&Key::Address(address)).is_empty();
         node_addresses.extend(probe_sources(node, &caller.next_hops, &is_pod));
     }
     let mut api_servers = context.cluster.api_servers.clone();

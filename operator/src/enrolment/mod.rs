@@ -40,15 +40,14 @@ use tokio::time::{Instant, timeout_at};
 use crate::authority::AuthorityError;
 use crate::context::Context;
 use crate::metrics::EnrolmentLabel;
-use crate::sharing;
 use caller::Caller;
-use changes::Listeners;
+use changes::Scope;
 
 pub use bypass_pods::BypassPods;
 pub use changes::{Changes, follow};
 pub use feed::Feeds;
 pub use pod_events::PodEvents;
-pub use tokens::Judgements;
+pub use tokens::{Judgements, ReviewCache};
 
 const LARGEST_REQUEST: usize = 64 << 10;
 /// How soon a member with pre-shared keys alone enrols again.
@@ -72,6 +71,7 @@ pub struct Enrolment {
     pub pod_events: PodEvents,
     /// Where tokens wait for the API server.
     pub judgements: Judgements,
+    pub agent_reviews: ReviewCache,
     /// Lines in the log about requests that no pod stands behind.
     pub refusals: Arc<Seldom>,
 }
@@ -228,12 +228,11 @@ async fn watch(
     let held = report.group_ids();
     context.reports.put(caller.key.clone(), report);
     let deadline = Instant::now() + longest_wait(&request);
-    let mut changes = Listeners::default();
+    let mut listeners = enrolment.changes.listeners();
+    listeners.add(Scope::Pod(caller.key.uid.clone()));
     loop {
-        let linked = || sharing::linked(&context.stores, &caller.key.namespace);
-        changes.follow(&enrolment.changes, linked);
         caller.refresh(context);
-        match member_config::of(&enrolment, &caller, &held) {
+        match member_config::watch(&enrolment, &caller, &held, &mut listeners) {
             Ok(pod_member) if !pod_member.configured.is_of(&request.revision) => {
                 return Ok(Json(pod_member.configured).into_response());
             }
@@ -245,7 +244,7 @@ async fn watch(
                 return Err(refused);
             }
         }
-        if timeout_at(deadline, changes.next()).await.is_err() {
+        if timeout_at(deadline, listeners.next()).await.is_err() {
             return Ok(StatusCode::NO_CONTENT.into_response());
         }
     }

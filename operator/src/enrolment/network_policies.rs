@@ -7,20 +7,22 @@ use crds::member_config::network_policies::NetworkPolicies;
 use crds::v1alpha1::{GroupMember, NetworkPolicyMode};
 use operator_core::group_member::pods::{addresses, has_ended};
 use operator_core::labels;
-use operator_core::network_policies::{PolicyPod, allowed};
+use operator_core::network_policies::{PolicyPod, allowed, depends_on};
 
 use super::Refused;
 use super::caller::Caller;
+use super::changes::{Listeners, Scope};
 use crate::sharing::namespace_labels;
 use crate::stores::Stores;
 
 /// What the policies of the caller's namespace allow its pod; none when its GroupMembers do not ask for it, or its member is of an
 /// earlier release. `namespaces` take part in its groups, and include its own.
-pub(super) fn of(
+pub(super) fn of<'a>(
     stores: &Stores,
     caller: &Caller,
     members: &[&GroupMember],
-    namespaces: &BTreeSet<String>,
+    namespaces: impl FnOnce() -> &'a BTreeSet<String>,
+    listeners: &mut Listeners,
 ) -> Result<Option<NetworkPolicies>, Refused> {
     let mut members = members.iter();
     let enforced = members.any(|it| it.spec.network_policies == NetworkPolicyMode::Enforce);
@@ -34,11 +36,24 @@ pub(super) fn of(
             "the labels of the namespace are not known yet; the member tries again",
         ));
     }
-    let namespaces: BTreeMap<&str, _> = namespaces
+    let policies = stores.network_policies.within(namespace);
+    if policies.is_empty() {
+        return Ok(Some(NetworkPolicies::default()));
+    }
+    let namespaces: BTreeMap<&str, _> = namespaces()
         .iter()
         .map(|name| (name.as_str(), namespace_labels(stores, name)))
+        .filter(|(name, labels)| {
+            policies
+                .iter()
+                .any(|it| depends_on(&caller.pod, it, name, labels))
+        })
         .collect();
-    let all_pods = stores.pods.all();
+    let mut all_pods = Vec::new();
+    for &name in namespaces.keys() {
+        listeners.add(Scope::Namespace(name.to_owned()));
+        all_pods.extend(stores.pods.within(name));
+    }
     let pods: Vec<(_, _, Vec<IpAddr>)> = all_pods
         .iter()
         .filter_map(|pod| Some((pod, namespaces.get(pod.metadata.namespace.as_deref()?)?)))
@@ -58,7 +73,6 @@ pub(super) fn of(
         addresses: &addresses(&caller.pod),
         namespace: &namespace_labels(stores, namespace),
     };
-    let policies = stores.network_policies.within(namespace);
     let policies = policies.iter().map(AsRef::as_ref);
     Ok(Some(allowed(own, policies, &members)))
 }

@@ -15,7 +15,7 @@ use operator_core::group_member::pods::{addresses, has_member_on_node, is_going}
 use super::changes::TOGETHER;
 use super::{Enrolment, Refused, caller, log};
 use crate::context::Context;
-use crate::store::news;
+use crate::store::{Key, news};
 
 /// Room for 500 pods with the longest names.
 pub(super) const LARGEST_REQUEST: usize = 256 << 10;
@@ -23,7 +23,7 @@ pub(super) const LARGEST_REQUEST: usize = 256 << 10;
 pub(super) async fn changes(
     State(enrolment): State<Enrolment>,
     headers: HeaderMap,
-    Json(running): Json<Running>,
+    Json(mut running): Json<Running>,
 ) -> Result<Response, Refused> {
     let node = caller::agent(&enrolment, &headers).await;
     let node = node.inspect_err(|refused| log(&enrolment, "watch", None, Some(refused)))?;
@@ -31,7 +31,7 @@ pub(super) async fn changes(
     let mut touched = context.stores.pods.touched();
     let some = async {
         loop {
-            let changes = of_node(context, &node, &running.pods).await;
+            let changes = of_node(context, &node, &mut running.pods).await;
             if changes != Changes::default() {
                 return changes;
             }
@@ -46,8 +46,13 @@ pub(super) async fn changes(
     }
 }
 
-async fn of_node(context: &Context, node: &str, running: &[PodName]) -> Changes {
-    let all = context.stores.pods.all().into_iter();
+/// Pods that no longer exist are removed from `running`, so that each is looked up only once.
+async fn of_node(context: &Context, node: &str, running: &mut Vec<PodName>) -> Changes {
+    let all = context
+        .stores
+        .pods
+        .find(&Key::Node(node.to_owned()))
+        .into_iter();
     let members: Vec<Arc<Pod>> = all.filter(|pod| is_member_on(pod, node)).collect();
     let lacking = members.iter().filter(|it| !running.contains(&name(it)));
     let mut changes = Changes {
@@ -55,15 +60,17 @@ async fn of_node(context: &Context, node: &str, running: &[PodName]) -> Changes 
         leave: Vec::new(),
     };
     let known: Vec<PodName> = members.iter().map(|pod| name(pod)).collect();
+    let mut deleted = Vec::new();
     for pod in running.iter().filter(|pod| !known.contains(pod)) {
         // The watch may be behind. Only the API server's word ends the encryption.
         let pods: Api<Pod> = Api::namespaced(context.client.clone(), &pod.namespace);
-        if let Ok(Some(now)) = pods.get_opt(&pod.name).await
-            && has_left(&now, pod, node)
-        {
-            changes.leave.push(pod.clone());
+        match pods.get_opt(&pod.name).await {
+            Ok(Some(now)) if has_left(&now, pod, node) => changes.leave.push(pod.clone()),
+            Ok(None) => deleted.push(pod.clone()),
+            Ok(Some(_)) | Err(_) => {}
         }
     }
+    running.retain(|pod| !deleted.contains(pod));
     changes
 }
 

@@ -187,6 +187,7 @@ async fn the_operator_certifies_whom_the_threat_model_says_and_nobody_else() {
         bypass_pods: BypassPods::default(),
         pod_events: PodEvents::default(),
         judgements: Judgements::default(),
+        agent_reviews: ReviewCache::default(),
         refusals: Arc::default(),
     });
     let client = Client::new(endpoint, "wan");

@@ -3,11 +3,15 @@
 //! Anybody can send one, and each judgement costs the API server work. So what cannot be a pod's token is refused here, and
 //! few tokens are judged at a time.
 
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use crds::pod::TOKEN_AUDIENCE;
 use k8s_openapi::ByteString;
+use k8s_openapi::api::authentication::v1::UserInfo;
+use runtime::lock;
+use runtime::tls::fingerprint;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 
@@ -19,6 +23,27 @@ const AT_ONCE: usize = 16;
 const PATIENCE: Duration = Duration::from_secs(10);
 /// How far our clock may be ahead of the API server's, by which tokens end.
 const LEEWAY: Duration = Duration::from_secs(600);
+
+/// The review of a node agent's token is reused for this long. An agent sends the same token for all pods of its node.
+const CACHE_TTL: Duration = Duration::from_secs(60);
+
+/// The users of recently reviewed tokens, by the token's SHA-256 hash. Clones share them.
+#[derive(Clone, Default)]
+pub struct ReviewCache(Arc<Mutex<HashMap<String, (UserInfo, Instant)>>>);
+
+impl ReviewCache {
+    pub(super) fn get(&self, token: &str, now: Instant) -> Option<UserInfo> {
+        let hash = fingerprint(token.as_bytes());
+        let (user, expires) = lock(&self.0).get(&hash)?.clone();
+        (now < expires).then_some(user)
+    }
+
+    pub(super) fn insert(&self, token: &str, user: UserInfo, now: Instant) {
+        let mut users = lock(&self.0);
+        users.retain(|_, (_, expires)| now < *expires);
+        users.insert(fingerprint(token.as_bytes()), (user, now + CACHE_TTL));
+    }
+}
 
 /// Lets few tokens be judged at a time. Clones share the places.
 #[derive(Clone, Debug)]
@@ -140,5 +165,19 @@ mod tests {
         let all = (0..3 * AT_ONCE).map(judge);
         assert!(join_all(all).await.iter().all(Result::is_ok));
         assert_eq!(most.get(), AT_ONCE);
+    }
+
+    #[test]
+    fn a_review_is_reused_for_the_same_token_for_a_minute() {
+        let (cache, now) = (ReviewCache::default(), Instant::now());
+        cache.insert("agent", UserInfo::default(), now);
+        let is_cached = |token, seconds| {
+            cache
+                .get(token, now + Duration::from_secs(seconds))
+                .is_some()
+        };
+        assert!(is_cached("agent", 59));
+        assert!(!is_cached("agent", 60));
+        assert!(!is_cached("other", 0));
     }
 }

@@ -28,9 +28,12 @@ fn condition(pod: &Pod) -> Option<bool> {
     found.map(|it| it.status == "True")
 }
 
-/// Returns whether the pod waits for its first condition.
-pub(super) fn is_unset(pod: &Pod) -> bool {
-    gated_node(pod).is_some() && condition(pod).is_none()
+/// Sets the condition of a pod that has none yet.
+pub(super) async fn initialize(context: &Context, pod: &Pod) -> Result<(), Error> {
+    match gated_node(pod).filter(|_| condition(pod).is_none()) {
+        Some(node) => set(context, pod, running_nodes(context).contains(node)).await,
+        None => Ok(()),
+    }
 }
 
 /// Returns whether the gate keeps the pod from becoming ready.

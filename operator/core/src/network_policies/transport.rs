@@ -22,8 +22,7 @@ const ESP_PORT: u16 = 4500;
 pub fn for_the_network(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
     let name = policy.metadata.name.as_deref()?;
     let spec = policy.spec.as_ref()?;
-    let (name_label, product) = PRODUCT;
-    if labels::get(&policy.metadata, name_label) == Some(product) {
+    if is_ours(policy) {
         return None;
     }
     let (ingress, egress) = directions(spec);
@@ -52,6 +51,11 @@ pub fn for_the_network(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
             egress: egress.then(egress_rules),
         }),
     })
+}
+
+pub(super) fn is_ours(policy: &NetworkPolicy) -> bool {
+    let (label, product) = PRODUCT;
+    labels::get(&policy.metadata, label) == Some(product)
 }
 
 fn egress_rules() -> Vec<NetworkPolicyEgressRule> {

@@ -7,7 +7,7 @@ use crds::member_config::network_policies::{Allowed, NetworkPolicies};
 use crds::services::ServiceProtocol;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use operator_core::network_policies::{Labels, PolicyPod, allowed, for_the_network};
+use operator_core::network_policies::{Labels, PolicyPod, allowed, depends_on, for_the_network};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -97,6 +97,20 @@ fn members_decide_as_the_policies_say() {
     for case in &matrix.cases {
         let policies: Vec<NetworkPolicy> =
             case.specs.iter().map(|spec| policy("p", spec)).collect();
+        for member in &members {
+            // The operator leaves out the members of namespaces that no policy depends on.
+            if !policies
+                .iter()
+                .any(|it| depends_on(member.pod, it, "shop", namespace))
+            {
+                assert_eq!(
+                    allowed(*member, &policies, &[]),
+                    allowed(*member, &policies, &members),
+                    "{}",
+                    case.name
+                );
+            }
+        }
         let of: BTreeMap<&str, (IpAddr, NetworkPolicies)> = pods
             .iter()
             .zip(&members)
