@@ -68,4 +68,36 @@ fn an_ingress_controller_that_is_named_by_labels_is_answered_wherever_it_runs() 
     edge.apply(&ingress(NODES[0])).expect("applied");
     edge.pod_ready("ingress", LIMIT).expect("ready");
     assert_eq!(failed(&edge, "ingress", server), 0, "at another address");
+
+    // A node sends to its own pods from an address that the rule covers.
+    let is_answered = |to: &str| {
+        Cluster::wait_for(&format!("an answer from {to}"), LIMIT, || {
+            let mut curl = cluster.on_machine(NODES[0], "curl");
+            Ok(Some(processes::run(curl.args(["-sf", "-m", "3", to]))?))
+        })
+        .expect("answered");
+    };
+    let expose = ["expose", "pod", "server", "--type=NodePort", "--port=8080"];
+    space.kubectl(&expose).expect("exposed");
+    let service = space.json(&["service", "server"]).expect("a Service");
+    for pod in ["server", "client"] {
+        let pod = space.json(&["pod", pod]).expect("a pod");
+        let node = pod["status"]["hostIP"].as_str().expect("an address");
+        is_answered(&format!(
+            "{node}:{}",
+            service["spec"]["ports"][0]["nodePort"]
+        ));
+    }
+    space
+        .kubectl(&["delete", "service", "server"])
+        .expect("deleted");
+    edge.kubectl(&gone).expect("deleted");
+    Cluster::wait_for("the port to close", LIMIT, || {
+        let list = space.member_state("server")?["accessList"].to_string();
+        Ok((!list.contains("8080")).then_some(()))
+    })
+    .expect("closed");
+    let on_host = ingress(NODES[0]).replace("spec:", "spec:\n  hostNetwork: true");
+    edge.apply(&on_host).expect("applied");
+    is_answered(&format!("{server}:8080"));
 }

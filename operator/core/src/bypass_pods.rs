@@ -12,7 +12,7 @@ pub use crate::labels::Labels;
 use crate::lists::join;
 
 /// Most networks that one flow becomes. Each is a rule in the pod's kernel.
-const MOST_NETWORKS: usize = 256;
+pub(crate) const MOST_NETWORKS: usize = 256;
 
 /// Pods of one namespace, as the API server is asked for them.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -22,6 +22,8 @@ pub struct Surroundings {
     pub node_addresses: Vec<IpAddr>,
     /// TCP ports at which the pod's containers are probed; no probe comes in when there are none.
     pub probe_ports: Vec<u16>,
+    /// The flows of [`crate::services::node_port_flows`].
+    pub node_port_flows: Vec<Flow>,
     /// Addresses of the cluster's DNS.
     pub dns_servers: Vec<IpAddr>,
     /// Addresses and port of the Kubernetes API server.

@@ -105,6 +105,10 @@ pub fn configuration(
     for membership in memberships {
         extend(&mut own, &presets(&membership.member, surroundings));
     }
+    // A pod without the preset accepts nothing unencrypted from nodes.
+    if memberships.iter().all(|it| admits_probes(&it.member)) {
+        extend(&mut own, &surroundings.node_port_flows);
+    }
     let mut groups = memberships
         .iter()
         .map(|membership| group(pod, primary, membership, std::mem::take(&mut own)))

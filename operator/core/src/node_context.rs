@@ -29,6 +29,9 @@ const PLUGIN_ADDRESSES: [&str; 7] = [
 /// the second address of `default`.
 const OVN_SUBNETS: &str = "k8s.ovn.org/node-subnets";
 
+/// An annotation that Flannel sets on every node.
+const FLANNEL_BACKEND: &str = "flannel.alpha.coreos.com/backend-type";
+
 /// Most next hops that a pod can have.
 const MOST_NEXT_HOPS: usize = 8;
 
@@ -75,11 +78,7 @@ pub fn probe_sources(
     pods: &dyn Fn(IpAddr) -> bool,
 ) -> Vec<IpAddr> {
     let mut found = status_addresses(node);
-    let networks = node.spec.iter().flat_map(|spec| {
-        let many = spec.pod_cidrs.iter().flatten();
-        many.chain(spec.pod_cidr.iter())
-    });
-    found.extend(networks.filter_map(|network| host(&network.parse().ok()?, 1)));
+    found.extend(pod_networks(node).filter_map(|network| host(&network, 1)));
     found.extend(ovn_management(node));
     found.extend(next_hops);
     let annotations = node.metadata.annotations.iter().flatten();
@@ -89,6 +88,24 @@ pub fn probe_sources(
             .filter_map(|(_, address)| address.parse::<IpAddr>().ok()),
     );
     distinct(found.into_iter().filter(|address| !pods(*address)))
+}
+
+/// Returns the addresses from which a node sends to the pods of any node. `is_pod` is as in [`probe_sources`].
+pub fn node_sources(node: &Node, is_pod: &dyn Fn(IpAddr) -> bool) -> Vec<IpAddr> {
+    // Flannel gives its tunnel the address of the node's pod network itself.
+    let has_flannel = labels::annotation(&node.metadata, FLANNEL_BACKEND).is_some();
+    let tunnels = pod_networks(node)
+        .filter(|_| has_flannel)
+        .map(|it| it.network());
+    probe_sources(node, &Vec::from_iter(tunnels), is_pod)
+}
+
+fn pod_networks(node: &Node) -> impl Iterator<Item = IpNet> {
+    let all = node
+        .spec
+        .iter()
+        .flat_map(|spec| spec.pod_cidrs.iter().flatten().chain(&spec.pod_cidr));
+    all.filter_map(|network| network.parse().ok())
 }
 
 /// The address of the kubelet in the networks of OVN-Kubernetes; none elsewhere.
@@ -155,7 +172,7 @@ fn probe_port(probe: &Probe, named: &[ContainerPort]) -> Option<u16> {
     resolve(port, named)
 }
 
-fn resolve(port: &IntOrString, named: &[ContainerPort]) -> Option<u16> {
+pub(crate) fn resolve(port: &IntOrString, named: &[ContainerPort]) -> Option<u16> {
     match port {
         IntOrString::Int(number) => port_number(*number),
         IntOrString::String(name) => named

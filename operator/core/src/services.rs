@@ -3,6 +3,7 @@
 //! [`candidates`] looks at a namespace once, for all of its pods. [`feed_services`] prepares them for the feed, and [`for_place`]
 //! for one member of an earlier release.
 
+mod node_ports;
 mod ports;
 mod rules;
 
@@ -21,6 +22,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint as SliceEndpoint, EndpointSlice};
 use crate::labels;
 use crate::lists::distinct;
 
+pub use node_ports::node_port_flows;
 pub use ports::{FeedService, feed_services};
 pub use rules::{ALL_NETWORKS, left_to_node, ruled_networks};
 

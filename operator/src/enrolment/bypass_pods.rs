@@ -43,8 +43,13 @@ impl BypassPods {
     }
 
     /// Addresses of the pods behind the flows of a GroupMember's `bypassPods`, for each flow in order; none when not all are known
-    /// yet.
-    pub(super) fn ends(&self, context: &Context, member: &GroupMember) -> Option<Vec<Vec<IpAddr>>> {
+    /// yet. `of_node` returns the further addresses of a pod in its node's network.
+    pub(super) fn ends(
+        &self,
+        context: &Context,
+        member: &GroupMember,
+        of_node: &dyn Fn(&str) -> Vec<IpAddr>,
+    ) -> Option<Vec<Vec<IpAddr>>> {
         let namespaces = namespaces(context)?;
         let watches = lock(&self.0);
         let own = member.namespace().unwrap_or_default();
@@ -56,8 +61,15 @@ impl BypassPods {
                 if !pods.answered() {
                     return None;
                 }
-                let alive = pods.all().into_iter().filter(|pod| !has_ended(pod));
-                found.extend(alive.flat_map(|pod| addresses(&pod)));
+                for pod in pods.all().iter().filter(|pod| !has_ended(pod)) {
+                    found.extend(addresses(pod));
+                    let on_host = pod.spec.iter().filter(|it| it.host_network == Some(true));
+                    found.extend(
+                        on_host
+                            .filter_map(|it| it.node_name.as_deref())
+                            .flat_map(of_node),
+                    );
+                }
             }
             Some(found)
         });
@@ -250,12 +262,15 @@ mod tests {
         let found = BypassPods::follow(&context, &changes, &mut tasks);
         context.stores.members.ready().await;
         let member = context.stores.members.get("shop", "web").expect("listed");
-        assert_eq!(found.ends(&context, &member), None);
+        assert_eq!(found.ends(&context, &member, &|_| Vec::new()), None);
         let mut news = changes.listeners();
         news.add(Scope::Settings("shop".to_owned()));
         told.add_permits(1);
         news.next().await;
         let address = "10.0.0.9".parse().expect("an address");
-        assert_eq!(found.ends(&context, &member), Some(vec![vec![address]]));
+        assert_eq!(
+            found.ends(&context, &member, &|_| Vec::new()),
+            Some(vec![vec![address]])
+        );
     }
 }

@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use operator_core::group_member::pods::has_ended;
 use operator_core::labels;
-use operator_core::node_context::{place, probe_sources};
+use operator_core::node_context::{node_sources, place};
 use operator_core::selection::is_gateway;
 use operator_core::services::{Candidate, SERVICE_NAME};
 use operator_core::sharing::GroupKey;
@@ -281,7 +281,7 @@ fn pod_scope(pod: &ObjectMeta) -> Option<Scope> {
 /// Tells whether configurations may differ because of a node. Every node reports again and again that it is there, and in a
 /// large cluster every member would be woken all the time.
 fn node_changes() -> impl FnMut(&Touch<Node>) -> bool + Send {
-    store::changed_in(|node| (place(node), probe_sources(node, &[], &|_| false)))
+    store::changed_in(|node| (place(node), node_sources(node, &|_| false)))
 }
 
 /// The same for a pod. One that starts changes its status several times, and each time all members of the namespace would look

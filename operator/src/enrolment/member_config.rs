@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crds::enrolment::WatchAnswer;
 use crds::feed;
 use crds::v1alpha1::{AuthenticationMode, GetVpnGroup, GroupMember, MulticastDelivery};
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::ResourceExt;
@@ -16,25 +17,24 @@ use operator_core::bypass_pods::written_out;
 use operator_core::group_member::pods::{MemberPod as MemberState, addresses, has_member_on_node};
 use operator_core::injection::{Catalog, Joined, joined};
 use operator_core::key_server::{build, ownership};
-use operator_core::lists::distinct;
-use operator_core::member::Surroundings;
 use operator_core::member_configuration::{
     KeyServer, Membership, PodIdentity, Unready, configuration,
 };
-use operator_core::node_context::{name_servers, place, probe_ports, probe_sources, service_ends};
+use operator_core::node_context::node_sources;
 use operator_core::selection::PodLabels;
 use operator_core::services::{
-    ALL_NETWORKS, Candidate, MemberPod, Place, candidates, cluster_addresses, for_place,
-    left_to_node, ruled_networks,
+    ALL_NETWORKS, Candidate, MemberPod, candidates, cluster_addresses, for_place, left_to_node,
+    node_port_flows, ruled_networks,
 };
 use operator_core::sharing::{GroupKey, requires_node};
 use operator_core::{fingerprint, labels, names};
 
 use super::caller::Caller;
-use super::changes::{API_SERVER, Listeners, Scope};
+use super::changes::{Listeners, Scope};
+use super::surroundings::{around, is_pod};
 use super::{Enrolment, Refused, network_policies};
 use crate::context::Context;
-use crate::store::Key;
+use crate::judged::Judged;
 use crate::stores::Stores;
 use crate::{group_pods, sharing};
 
@@ -106,11 +106,26 @@ pub(super) fn watch(
             listeners.add(Scope::Namespace(name.clone()));
         }
     }
-    let whole = (joined.members.iter().zip(&groups))
-        .map(|(member, (group, host))| membership(enrolment, member, group, host))
-        .collect::<Result<Vec<_>, _>>()?;
-    let addresses = addresses(pod);
     let (mut surroundings, place) = around(context, caller);
+    let of_node = |name: &str| match stores.nodes.get_global(name) {
+        _ if name == place.node => surroundings.node_addresses.clone(),
+        Some(node) => node_sources(&node, &|it| is_pod(stores, it)),
+        None => Vec::new(),
+    };
+    let whole = (joined.members.iter().zip(&groups))
+        .map(|(member, (group, host))| membership(enrolment, member, group, host, &of_node))
+        .collect::<Result<Vec<_>, _>>()?;
+    surroundings.node_port_flows = node_port_flows(
+        pod,
+        stores.services.within(namespace).iter().map(AsRef::as_ref),
+        &networks(&judged),
+        || {
+            let others = stores.nodes.all().into_iter().map(|it| it.name_any());
+            let nodes = std::iter::once(place.node.clone()).chain(others);
+            nodes.flat_map(|it| of_node(&it)).collect()
+        },
+    );
+    let addresses = addresses(pod);
     let mut services = Vec::new();
     if !caller.follows_feed {
         for other in namespaces.iter() {
@@ -167,7 +182,7 @@ pub(super) fn watch(
 pub(super) fn services(context: &Context, namespace: &str) -> Vec<Candidate> {
     let stores = &context.stores;
     let judged = context.judgements.within(stores, namespace);
-    let (all, catalog) = (judged.borrow_owner(), &judged.borrow_dependent().catalog);
+    let all = judged.borrow_owner();
     let services = stores.services.within(namespace);
     let slices = stores.slices.within(namespace);
     let services: Vec<&Service> = services.iter().map(AsRef::as_ref).collect();
@@ -182,13 +197,18 @@ pub(super) fn services(context: &Context, namespace: &str) -> Vec<Candidate> {
         })
         .collect();
     let members: Vec<&GroupMember> = all.members.iter().map(AsRef::as_ref).collect();
-    let mut networks = ruled_networks(catalog.associations());
-    let mut groups = all.groups.iter();
+    candidates(&services, &slices, &in_group, &members, &networks(&judged))
+}
+
+/// Returns the networks that the rules for a namespace can cover.
+fn networks(judged: &Judged) -> Vec<IpNet> {
+    let mut networks = ruled_networks(judged.borrow_dependent().catalog.associations());
+    let mut groups = judged.borrow_owner().groups.iter();
     if groups.any(|group| group.spec.external_key_servers.is_some()) {
         // Their rules may name any.
         networks.extend(ALL_NETWORKS);
     }
-    candidates(&services, &slices, &in_group, &members, &networks)
+    networks
 }
 
 /// Whether one of the groups `held` is none of those that the pod has `joined`. Somebody deleted or changed it: without its
@@ -240,6 +260,7 @@ fn membership<'a>(
     member: &'a GroupMember,
     group: &'a GetVpnGroup,
     host: &'a GetVpnGroup,
+    of_node: &dyn Fn(&str) -> Vec<IpAddr>,
 ) -> Result<Membership<'a>, Refused> {
     let stores = &enrolment.context.stores;
     let namespace = GroupKey::of(group).namespace;
@@ -270,7 +291,7 @@ fn membership<'a>(
         .unwrap_or_default();
     let receivers = copies_multicast(group).then(|| taking_part(&enrolment.context, group));
     Ok(Membership {
-        member: with_bypass_pods(enrolment, member, group)?,
+        member: with_bypass_pods(enrolment, member, group, of_node)?,
         group,
         host,
         key_servers,
@@ -290,12 +311,13 @@ fn with_bypass_pods<'a>(
     enrolment: &Enrolment,
     member: &'a GroupMember,
     group: &GetVpnGroup,
+    of_node: &dyn Fn(&str) -> Vec<IpAddr>,
 ) -> Result<Cow<'a, GroupMember>, Refused> {
     if member.spec.bypass_pods.is_empty() {
         return Ok(Cow::Borrowed(member));
     }
     let context = &enrolment.context;
-    let ends = enrolment.bypass_pods.ends(context, member);
+    let ends = enrolment.bypass_pods.ends(context, member, of_node);
     let mut ends = ends.ok_or_else(|| {
         Refused::not_ready(
             "the pods that `bypassPods` names are not known yet; the member tries again",
@@ -313,51 +335,4 @@ fn taking_part(context: &Context, group: &GetVpnGroup) -> Vec<IpAddr> {
     let pods = group_pods::all(context, group).into_iter();
     let running = pods.filter(|pod| MemberState::new(pod).is_some());
     running.flat_map(|pod| addresses(&pod)).collect()
-}
-
-/// What is around the pod: its node, name servers, the API server.
-fn around(context: &Context, caller: &Caller) -> (Surroundings, Place) {
-    let (stores, pod) = (&context.stores, &*caller.pod);
-    let node_name = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
-    let node_name = node_name.unwrap_or_default();
-    let node = stores.nodes.get_global(&node_name);
-    let host_addresses: Vec<IpAddr> = pod
-        .status
-        .iter()
-        .flat_map(|status| {
-            let many = status.host_ips.iter().flatten().map(|address| &address.ip);
-            many.chain(status.host_ip.iter())
-        })
-        .filter_map(|address| address.parse().ok())
-        .collect();
-    let place = match &node {
-        Some(node) => place(node),
-        None => Place {
-            node: node_name,
-            zone: None,
-            node_addresses: host_addresses.clone(),
-        },
-    };
-    let mut node_addresses = host_addresses;
-    if let Some(node) = &node {
-        let is_pod = |address| !stores.pods.find(&Key::Address(address)).is_empty();
-        node_addresses.extend(probe_sources(node, &caller.next_hops, &is_pod));
-    }
-    let mut api_servers = context.cluster.api_servers.clone();
-    let (namespace, name) = API_SERVER;
-    if let Some(service) = stores.services.get(namespace, name) {
-        let slices = stores.slices.within(namespace);
-        let slices: Vec<&EndpointSlice> = slices.iter().map(AsRef::as_ref).collect();
-        api_servers.extend(service_ends(&service, &slices));
-    }
-    let surroundings = Surroundings {
-        node_addresses: distinct(node_addresses),
-        probe_ports: probe_ports(pod),
-        dns_servers: name_servers(pod, &context.cluster.name_servers),
-        api_servers: distinct(api_servers),
-        // Nobody registers through a pod.
-        key_servers: Vec::new(),
-        network_policies: None,
-    };
-    (surroundings, place)
 }

@@ -10,6 +10,7 @@ mod member_config;
 mod network_policies;
 mod node;
 mod pod_events;
+mod surroundings;
 #[cfg(test)]
 mod table;
 mod tokens;

@@ -69,3 +69,17 @@ fn the_sidecar_stays_ready_when_the_preset_for_probes_is_removed() {
         assert_eq!(flows[0]["sourcePorts"], json!([port.to_string()]));
     }
 }
+
+#[test]
+fn node_ports_open_after_registration_and_only_with_the_preset_for_probes() {
+    for (presets, is_open) in [("KubeletProbes", true), ("ClusterDNS", false)] {
+        let spec = format!("  failClosed: {{ presets: [{presets}] }}\n");
+        let mut world = World::new(&[group("voice", 7, ""), member("phones", "voice", &spec)]);
+        let flows = serde_json::from_value(json!([{ "name": "node-ports.0" }]));
+        world.surroundings.node_port_flows = flows.expect("flows");
+        let document = world.document();
+        let has_flow = |list| flow_names(list).contains(&"node-ports.0");
+        assert_eq!(has_flow(&document["groups"][0]["bypass"]), is_open);
+        assert!(!has_flow(&document["allowClear"]));
+    }
+}

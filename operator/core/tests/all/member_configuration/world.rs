@@ -25,6 +25,7 @@ fn surroundings() -> Surroundings {
         dns_servers: vec![address("10.96.0.10")],
         api_servers: vec![(address("10.96.0.1"), 443)],
         key_servers: Vec::new(),
+        node_port_flows: Vec::new(),
         network_policies: None,
     }
 }

@@ -1,0 +1,70 @@
+//! Finds the node, the name servers and the API servers of a pod.
+
+use std::net::IpAddr;
+
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use operator_core::lists::distinct;
+use operator_core::member::Surroundings;
+use operator_core::node_context::{name_servers, place, probe_ports, probe_sources, service_ends};
+use operator_core::services::Place;
+
+use super::caller::Caller;
+use super::changes::API_SERVER;
+use crate::context::Context;
+use crate::store::Key;
+use crate::stores::Stores;
+
+/// Returns whether a watched pod with a network of its own has this address.
+pub(super) fn is_pod(stores: &Stores, address: IpAddr) -> bool {
+    let pods = stores.pods.find(&Key::Address(address));
+    pods.iter()
+        .flat_map(|it| &it.spec)
+        .any(|it| it.host_network != Some(true))
+}
+
+pub(super) fn around(context: &Context, caller: &Caller) -> (Surroundings, Place) {
+    let (stores, pod) = (&context.stores, &*caller.pod);
+    let node_name = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
+    let node_name = node_name.unwrap_or_default();
+    let node = stores.nodes.get_global(&node_name);
+    let host_addresses: Vec<IpAddr> = pod
+        .status
+        .iter()
+        .flat_map(|status| {
+            let many = status.host_ips.iter().flatten().map(|address| &address.ip);
+            many.chain(status.host_ip.iter())
+        })
+        .filter_map(|address| address.parse().ok())
+        .collect();
+    let place = match &node {
+        Some(node) => place(node),
+        None => Place {
+            node: node_name,
+            zone: None,
+            node_addresses: host_addresses.clone(),
+        },
+    };
+    let mut node_addresses = host_addresses;
+    if let Some(node) = &node {
+        let is_pod = |address| is_pod(stores, address);
+        node_addresses.extend(probe_sources(node, &caller.next_hops, &is_pod));
+    }
+    let mut api_servers = context.cluster.api_servers.clone();
+    let (namespace, name) = API_SERVER;
+    if let Some(service) = stores.services.get(namespace, name) {
+        let slices = stores.slices.within(namespace);
+        let slices: Vec<&EndpointSlice> = slices.iter().map(AsRef::as_ref).collect();
+        api_servers.extend(service_ends(&service, &slices));
+    }
+    let surroundings = Surroundings {
+        node_addresses: distinct(node_addresses),
+        probe_ports: probe_ports(pod),
+        dns_servers: name_servers(pod, &context.cluster.name_servers),
+        api_servers: distinct(api_servers),
+        // Nobody registers through a pod.
+        key_servers: Vec::new(),
+        node_port_flows: Vec::new(),
+        network_policies: None,
+    };
+    (surroundings, place)
+}
