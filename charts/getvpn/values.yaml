@@ -144,7 +144,7 @@ injection:
   clientAuthorityConfigMap: ""
   # Seconds the API server waits for the webhook.
   timeoutSeconds: 5
-  # Expressions added to the selector of namespaces. Namespaces without the label `getvpn.dev/injection: enabled`,
+  # Expressions added to the selector of namespaces. Namespaces without the label `getvpn.dev/injection`,
   # `kube-*` and the operator's own are never included.
   extraNamespaceExpressions: []
   # A ValidatingAdmissionPolicy that refuses pods that should have a sidecar and have none.

@@ -16,7 +16,9 @@ use processes::{run, run_with_input};
 use serde_json::Value;
 
 use api::{ApiClient, kind_of};
-pub use fixtures::{NODES, Namespace, earlier_tests_are_gone, group, member_pod, pod_network};
+pub use fixtures::{
+    NODES, Namespace, delete_default_group, earlier_tests_are_gone, group, member_pod, pod_network,
+};
 pub use pods::{PodNetwork, ip, pod_process};
 pub use watch::{ClusterWatch, Seen};
 

@@ -195,8 +195,7 @@ fn with_label(context: &Context) -> Vec<String> {
     };
     let mut all = namespaces.all();
     all.retain(|namespace| {
-        labels::get(&namespace.metadata, labels::INJECTION) == Some(labels::ENABLED)
-            && namespace.metadata.deletion_timestamp.is_none()
+        labels::has_injection(namespace.labels()) && namespace.metadata.deletion_timestamp.is_none()
     });
     all.iter().map(|namespace| namespace.name_any()).collect()
 }

@@ -186,6 +186,14 @@ runtime::messages! {
         cisco: "",
         kubernetes: "conditions `InjectionAllowed` and `Registered` of the GroupMember",
     }
+    NOT_PROTECTED {
+        code: "NotProtected",
+        severity: Warning,
+        text: "a namespace with the label `getvpn.dev/injection=protect` cannot be protected",
+        advice: "The Event names the missing prerequisite. New pods are refused until you provide it or remove the label.",
+        cisco: "",
+        kubernetes: "",
+    }
     POD_REFUSED {
         code: "PodRefused",
         severity: Warning,

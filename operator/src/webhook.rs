@@ -15,7 +15,8 @@ use crds::v1alpha1::{GroupMember, Resources};
 use k8s_openapi::ByteString;
 use kube::ResourceExt as _;
 use operator_core::injection::{
-    Decision, Notice, OperatorIdentity, Template, WEBHOOK_PATH, decide,
+    Catalog, Decision, Notice, OperatorIdentity, PROTECT_WEBHOOK_PATH, Template, WEBHOOK_PATH,
+    decide, decide_protected,
 };
 use runtime::message::Message;
 use serde_json::{Value, json};
@@ -42,6 +43,7 @@ struct Webhook {
     identity: watch::Receiver<Arc<OperatorIdentity>>,
     views: Views,
     places: Arc<Semaphore>,
+    decide: fn(&Value, &Catalog<'_>, &Template) -> Decision,
 }
 
 /// The routes. `identity` is how members know the enrolment endpoint.
@@ -51,8 +53,14 @@ pub fn router(context: Context, identity: watch::Receiver<Arc<OperatorIdentity>>
         places: Arc::new(Semaphore::new(AT_ONCE)),
         identity,
         context,
+        decide,
+    };
+    let protected = Webhook {
+        decide: decide_protected,
+        ..webhook.clone()
     };
     Router::new()
+        .route(PROTECT_WEBHOOK_PATH, post(mutate).with_state(protected))
         .route(WEBHOOK_PATH, post(mutate))
         .layer(DefaultBodyLimit::max(LARGEST_REVIEW))
         .with_state(webhook)
@@ -143,7 +151,7 @@ impl Webhook {
         let identity = OperatorIdentity::clone(&self.identity.borrow());
         let template = template(&self.context.arguments, identity);
         let catalog = &all.borrow_dependent().catalog;
-        let decision = decide(&review["request"]["object"], catalog, &template);
+        let decision = (self.decide)(&review["request"]["object"], catalog, &template);
         Ok((review, decision, all))
     }
 }

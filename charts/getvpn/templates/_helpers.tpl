@@ -78,9 +78,12 @@ true
 
 {{/* Namespaces with injection: those that ask for it, and never the cluster's own or the operator's. */}}
 {{- define "getvpn.namespaceSelector" -}}
-matchLabels:
-  getvpn.dev/injection: enabled
 matchExpressions:
+  - key: getvpn.dev/injection
+    operator: In
+    values:
+      - enabled
+      - protect
   - key: kubernetes.io/metadata.name
     operator: NotIn
     values:

@@ -45,7 +45,7 @@ metadata:
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 rules:
-  # Reads groups, sets and removes their finalizer; `spec` is never written.
+  # Reads groups, sets and removes their finalizer; adds labelled namespaces to the group `cluster`.
   - apiGroups:
       - getvpn.dev
     resources:
@@ -121,6 +121,20 @@ rules:
       - groupmembers.getvpn.dev
     verbs:
       - get
+  # Creates the GroupMember `protected` in namespaces that are labelled `protect`.
+  - apiGroups:
+      - getvpn.dev
+    resources:
+      - groupmembers
+    verbs:
+      - create
+  # Checks for a default StorageClass before it creates the group `cluster`.
+  - apiGroups:
+      - storage.k8s.io
+    resources:
+      - storageclasses
+    verbs:
+      - list
   # Knows which namespaces want injection, from their labels.
   - apiGroups:
       - ""
@@ -194,7 +208,7 @@ rules:
       - watch
       - create
       - patch
-  # Says who may talk to key servers; members enforce those of their pods.
+  # Says who may talk to key servers; lets encrypted packets pass in protected namespaces; members enforce those of their pods.
   - apiGroups:
       - networking.k8s.io
     resources:
@@ -356,6 +370,14 @@ metadata:
     app.kubernetes.io/part-of: getvpn
     app.kubernetes.io/managed-by: Kustomize
 rules:
+  # Creates the group `cluster` for namespaces that are labelled `protect`.
+  - apiGroups:
+      - getvpn.dev
+    resources:
+      - getvpngroups
+      - securityassociations
+    verbs:
+      - create
   # Tells members the address of the enrolment endpoint.
   - apiGroups:
       - ""
@@ -639,6 +661,67 @@ webhooks:
       matchLabels:
         getvpn.dev/injection: enabled
       matchExpressions:
+        - key: getvpn.dev/injection
+          operator: In
+          values:
+            - enabled
+            - protect
+        - key: kubernetes.io/metadata.name
+          operator: NotIn
+          values:
+            - getvpn-system
+            - kube-node-lease
+            - kube-public
+            - kube-system
+    objectSelector:
+      matchExpressions:
+        - key: getvpn.dev/inject
+          operator: NotIn
+          values:
+            - disabled
+        # Key servers get no sidecar, and a lost one must come back while the operator is away.
+        - key: getvpn.dev/role
+          operator: NotIn
+          values:
+            - key-server
+    # Selectors cannot exclude names by their beginning.
+    matchConditions:
+      - name: not-of-the-cluster
+        expression: "!request.namespace.startsWith('kube-')"
+    failurePolicy: Fail
+    matchPolicy: Equivalent
+    reinvocationPolicy: IfNeeded
+    # It writes Events.
+    sideEffects: NoneOnDryRun
+    timeoutSeconds: 5
+  - name: protection.getvpn.dev
+    admissionReviewVersions:
+      - v1
+    clientConfig:
+      service:
+        name: getvpn-webhook
+        namespace: getvpn-system
+        path: /mutate-protected-pods
+        port: 443
+    rules:
+      - apiGroups:
+          - ""
+        apiVersions:
+          - v1
+        operations:
+          - CREATE
+        resources:
+          - pods
+        scope: Namespaced
+    namespaceSelector:
+      matchLabels:
+        getvpn.dev/injection: protect
+      matchExpressions:
+        - key: getvpn.dev/injection
+          operator: In
+          values:
+            - enabled
+            - protect
         - key: kubernetes.io/metadata.name
           operator: NotIn
           values:
@@ -714,9 +797,12 @@ spec:
   failurePolicy: Fail
   matchConstraints:
     namespaceSelector:
-      matchLabels:
-        getvpn.dev/injection: enabled
       matchExpressions:
+        - key: getvpn.dev/injection
+          operator: In
+          values:
+            - enabled
+            - protect
         - key: kubernetes.io/metadata.name
           operator: NotIn
           values:
@@ -791,9 +877,12 @@ spec:
     kind: GetVpnGroup
   matchConstraints:
     namespaceSelector:
-      matchLabels:
-        getvpn.dev/injection: enabled
       matchExpressions:
+        - key: getvpn.dev/injection
+          operator: In
+          values:
+            - enabled
+            - protect
         - key: kubernetes.io/metadata.name
           operator: NotIn
           values:
@@ -858,9 +947,12 @@ spec:
   failurePolicy: Fail
   matchConstraints:
     namespaceSelector:
-      matchLabels:
-        getvpn.dev/injection: enabled
       matchExpressions:
+        - key: getvpn.dev/injection
+          operator: In
+          values:
+            - enabled
+            - protect
         - key: kubernetes.io/metadata.name
           operator: NotIn
           values:
@@ -944,6 +1036,36 @@ spec:
         !has(variables.after.metadata.annotations)
         || !('kubernetes.io/service-account.name' in variables.after.metadata.annotations)
       message: "the account of getvpn's operator may not ask for tokens of other accounts"
+      reason: Forbidden
+---
+# It creates getvpn's resources only for the label `getvpn.dev/injection=protect`.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-operator-protects-namespaces
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [getvpn.dev]
+        apiVersions: ["*"]
+        operations: [CREATE]
+        resources: [getvpngroups, groupmembers, securityassociations]
+  matchConditions:
+    - name: by-the-operator
+      expression: request.userInfo.username == 'system:serviceaccount:getvpn-system:getvpn-operator'
+  validations:
+    - expression: >-
+        request.resource.resource != 'groupmembers' ? object.metadata.name == 'cluster'
+        : object.metadata.name == 'protected' && 'getvpn.dev/injection' in namespaceObject.metadata.labels
+        && namespaceObject.metadata.labels['getvpn.dev/injection'] == 'protect'
+      message: "the account of getvpn's operator may only create the group `cluster`, and the GroupMember `protected` in namespaces that ask for it"
       reason: Forbidden
 ---
 # Its StatefulSets run key servers: with an account that has no permissions, and without a way to the node.
@@ -1061,6 +1183,20 @@ metadata:
     app.kubernetes.io/managed-by: Kustomize
 spec:
   policyName: getvpn-operator-changes-its-own
+  validationActions: [Deny]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-operator-protects-namespaces
+  labels:
+    app.kubernetes.io/name: getvpn
+    app.kubernetes.io/instance: getvpn
+    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/part-of: getvpn
+    app.kubernetes.io/managed-by: Kustomize
+spec:
+  policyName: getvpn-operator-protects-namespaces
   validationActions: [Deny]
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -174,6 +174,27 @@ pub fn earlier_tests_are_gone(cluster: &Cluster) -> Result<()> {
     cluster.kubectl(&delete).map(drop)
 }
 
+/// Deletes the group that `protect` creates, with its volumes.
+pub fn delete_default_group(cluster: &Cluster) -> Result<()> {
+    for objects in [
+        ["getvpngroup,securityassociation", "cluster"],
+        [
+            "statefulsets,persistentvolumeclaims,secrets",
+            "--selector=getvpn.dev/group=cluster",
+        ],
+    ] {
+        let delete = [
+            "-n",
+            super::SYSTEM,
+            "delete",
+            "--ignore-not-found",
+            "--timeout=300s",
+        ];
+        cluster.kubectl(&[&delete[..], &objects].concat())?;
+    }
+    Ok(())
+}
+
 /// A group with so many key servers, its one SecurityAssociation over the pod networks, and a GroupMember for pods with
 /// the label `app.kubernetes.io/part-of: NAME`.
 pub fn group(name: &str, replicas: u8) -> String {

@@ -50,8 +50,15 @@ fn the_webhook_sees_pods_of_namespaces_that_ask_and_never_those_of_the_cluster_o
         WEBHOOK_CONFIGURATION,
     );
     let webhooks = configuration["webhooks"].as_array().expect("webhooks");
-    assert_eq!(webhooks.len(), 1);
-    let webhook = &webhooks[0];
+    let [webhook, protection] = &webhooks[..] else {
+        panic!("{webhooks:?}");
+    };
+    let mut expected = webhook.clone();
+    expected["name"] = json!("protection.getvpn.dev");
+    expected["clientConfig"]["service"]["path"] =
+        json!(operator_core::injection::PROTECT_WEBHOOK_PATH);
+    expected["namespaceSelector"]["matchLabels"][labels::INJECTION] = json!(labels::PROTECT);
+    assert_eq!(*protection, expected);
     let selector = &webhook["namespaceSelector"];
     assert!(takes(selector, &namespace("wan")));
     assert!(!takes(selector, &[("kubernetes.io/metadata.name", "wan")]));
@@ -150,7 +157,8 @@ fn a_limit_to_some_namespaces_limits_the_webhook_too() {
         .collect();
     assert_eq!(of_pods.len(), 3);
     for constraints in of_pods {
-        assert_eq!(&constraints["namespaceSelector"], selector);
+        let for_both_labels = json!({ "matchExpressions": selector["matchExpressions"] });
+        assert_eq!(constraints["namespaceSelector"], for_both_labels);
     }
 }
 

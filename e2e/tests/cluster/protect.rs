@@ -4,7 +4,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::ensure;
-use e2e::cluster::{Cluster, ClusterWatch, Namespace, TOOLS, ip};
+use e2e::cluster::{
+    Cluster, ClusterWatch, Namespace, SYSTEM, TOOLS, delete_default_group, ip, member_pod,
+};
 use serde_json::{Value, json};
 
 use crate::NODES;
@@ -145,4 +147,107 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
     let allowed =
         &web.json(&["getvpngroup", "all"]).expect("the group")["spec"]["allowedNamespaces"];
     assert_eq!(allowed["names"], json!([SIDECARS]));
+}
+
+#[test]
+#[ignore = "needs a cluster"]
+fn a_label_adds_a_namespace_to_the_default_group_before_any_pod_starts() {
+    let cluster = Cluster::running().expect("a cluster");
+    delete_default_group(&cluster).expect("deleted");
+    let [web, db] = ["e2e-label-web", "e2e-label-db"]
+        .map(|name| Namespace::new(&cluster, name).expect("a namespace"));
+    let label = |space: &Namespace<'_>, value: &str| {
+        let label = format!("getvpn.dev/injection{value}");
+        cluster
+            .kubectl(&["label", "--overwrite", "namespace", &space.name, &label])
+            .expect("labelled");
+    };
+    let wait_for = |arguments: &[&str], pointer: &str, expected: Value| {
+        Cluster::wait_for(&format!("{arguments:?} to have {expected}"), LIMIT, || {
+            let object = cluster.json(arguments)?;
+            ensure!(
+                *object.pointer(pointer).unwrap_or(&Value::Null) == expected,
+                "{object}"
+            );
+            Ok(Some(()))
+        })
+        .expect("reconciled");
+    };
+
+    // While another GroupMember is in the way, nothing is created and no pod starts.
+    let other = json!({
+        "apiVersion": "getvpn.dev/v1alpha1", "kind": "GroupMember", "metadata": { "name": "other" },
+        "spec": { "groupRef": { "name": "other" }, "podSelector": { "matchLabels": { "app": "other" } } },
+    });
+    web.apply(&other.to_string()).expect("applied");
+    wait_for(
+        &["-n", &web.name, "groupmember", "other"],
+        "/status/observedGeneration",
+        json!(1),
+    );
+    label(&web, "=protect");
+    let events = [
+        "-n",
+        &web.name,
+        "events",
+        "--field-selector=reason=NotProtected",
+    ];
+    wait_for(&events, "/items/0/type", json!("Warning"));
+    let refused = web.apply(&member_pod("early", "none", NODES[0], &["true"], ""));
+    assert!(format!("{:#}", refused.expect_err("refused")).contains("NotProtected"));
+    assert!(
+        cluster
+            .items(&["-n", SYSTEM, "getvpngroups"])
+            .expect("listed")
+            .is_empty()
+    );
+
+    web.kubectl(&["delete", "groupmember", "other"])
+        .expect("deleted");
+    label(&db, "=protect");
+    for (space, node) in [(&web, NODES[0]), (&db, NODES[1])] {
+        space.apply(&application(node)).expect("applied");
+    }
+    let watch = ClusterWatch::start(&cluster, &*NODES).expect("captures");
+    watch.protect([only_pod(&web).1, only_pod(&db).1]);
+    call(&web, &db);
+
+    let policies = [
+        "-n",
+        &db.name,
+        "networkpolicies",
+        "-l",
+        "app.kubernetes.io/name=getvpn",
+    ];
+    for app in ["first", "second"] {
+        let policy = json!({
+            "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": { "name": "deny" },
+            "spec": { "podSelector": { "matchLabels": { "app": app } } },
+        });
+        db.apply(&policy.to_string()).expect("applied");
+        wait_for(
+            &policies,
+            "/items/0/spec/podSelector/matchLabels/app",
+            json!(app),
+        );
+    }
+    db.kubectl(&["delete", "networkpolicy", "deny"])
+        .expect("deleted");
+    wait_for(&policies, "/items", json!([]));
+
+    // A lost label leaves the pods encrypted.
+    label(&db, "-");
+    call(&db, &web);
+    let seen = watch.finish().expect("a whole capture");
+    assert!(seen.esp > 200 && seen.clear == 0, "{seen:?}");
+
+    let group = ["-n", SYSTEM, "getvpngroup", "cluster"];
+    wait_for(
+        &group,
+        "/spec/allowedNamespaces/names",
+        json!([db.name, web.name]),
+    );
+    drop((web, db));
+    wait_for(&group, "/spec/allowedNamespaces", Value::Null);
+    delete_default_group(&cluster).expect("deleted");
 }

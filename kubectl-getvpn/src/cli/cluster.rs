@@ -4,10 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use operator_core::protection::GroupName;
 
 use crate::cluster::arguments::duration;
 use crate::cluster::gateway_config::DIRECTORY;
-use crate::cluster::protection::{GroupName, Placement};
+use crate::cluster::protection::Placement;
 use crate::cluster::reference;
 
 /// What a list is about.

@@ -29,6 +29,12 @@ pub const INJECTION: &str = "getvpn.dev/injection";
 /// Value of [`INJECTION`].
 pub const ENABLED: &str = "enabled";
 
+/// Value of [`INJECTION`]: like [`ENABLED`], and the operator adds the namespace to the default group.
+pub const PROTECT: &str = "protect";
+
+/// Label of a namespace: the level that Pod Security Admission enforces.
+pub const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
+
 /// Label of a pod: with the value [`DISABLED`] it gets no sidecar, whatever else is said.
 pub const INJECT: &str = "getvpn.dev/inject";
 
@@ -97,6 +103,13 @@ pub fn annotation<'a>(object: &'a ObjectMeta, name: &str) -> Option<&'a str> {
 /// The part that a pod plays, if it has any: its label [`ROLE`].
 pub fn role(pod: &ObjectMeta) -> Option<&str> {
     get(pod, ROLE)
+}
+
+/// Returns whether the webhook sees the pods of a namespace with these labels.
+pub fn has_injection(namespace: &Labels) -> bool {
+    namespace
+        .get(INJECTION)
+        .is_some_and(|it| it == ENABLED || it == PROTECT)
 }
 
 /// The label of membership in a GroupMember.

@@ -27,6 +27,7 @@ pub mod namespace;
 pub mod network_policies;
 pub mod node_context;
 pub mod policy;
+pub mod protection;
 pub mod rbac;
 mod rejection;
 pub mod selection;

@@ -51,7 +51,7 @@ pub const RULES: &[Rule] = &[
         resources: &["getvpngroups"],
         names: &[],
         verbs: &["list", "watch", "patch"],
-        reason: "reads groups, sets and removes their finalizer; `spec` is never written",
+        reason: "reads groups, sets and removes their finalizer; adds labelled namespaces to the group `cluster`",
     },
     Rule {
         scope: Scope::Watched,
@@ -80,6 +80,31 @@ pub const RULES: &[Rule] = &[
         names: &[],
         verbs: &["update"],
         reason: "owns objects whose deletion holds up the group's, where the cluster enforces this",
+    },
+    // The label `getvpn.dev/injection=protect`.
+    Rule {
+        scope: Scope::Own,
+        group: "getvpn.dev",
+        resources: &["getvpngroups", "securityassociations"],
+        names: &[],
+        verbs: &["create"],
+        reason: "creates the group `cluster` for namespaces that are labelled `protect`",
+    },
+    Rule {
+        scope: Scope::AllNamespaces,
+        group: "getvpn.dev",
+        resources: &["groupmembers"],
+        names: &[],
+        verbs: &["create"],
+        reason: "creates the GroupMember `protected` in namespaces that are labelled `protect`",
+    },
+    Rule {
+        scope: Scope::AllNamespaces,
+        group: "storage.k8s.io",
+        resources: &["storageclasses"],
+        names: &[],
+        verbs: &["list"],
+        reason: "checks for a default StorageClass before it creates the group `cluster`",
     },
     // Key servers.
     Rule {
@@ -112,7 +137,7 @@ pub const RULES: &[Rule] = &[
         resources: &["networkpolicies"],
         names: &[],
         verbs: &["list", "watch", "create", "patch"],
-        reason: "says who may talk to key servers; members enforce those of their pods",
+        reason: "says who may talk to key servers; lets encrypted packets pass in protected namespaces; members enforce those of their pods",
     },
     Rule {
         scope: Scope::Watched,

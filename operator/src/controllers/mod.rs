@@ -5,6 +5,7 @@ mod group;
 #[cfg(test)]
 mod growth;
 mod member;
+mod protection;
 mod queue;
 mod triggers;
 mod worker;
@@ -74,6 +75,11 @@ pub fn start(context: &Context, serving: &Serving, shutdown: &Shutdown) -> Actin
     triggers.spawn(ca_bundle::keep(
         context.clone(),
         serving.clone(),
+        worker.applier.clone(),
+    ));
+    triggers.spawn(protection::protect_namespaces(context.clone()));
+    triggers.spawn(protection::keep_transport_policies(
+        context.clone(),
         worker.applier.clone(),
     ));
     if context.arguments.node_agents == Switch::Enabled {

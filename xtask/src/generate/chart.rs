@@ -13,7 +13,7 @@ const BEGIN: &str =
     "<!-- values: begin, from the comments in values.yaml by `cargo xtask generate` -->\n";
 const END: &str = "<!-- values: end -->\n";
 /// The namespaces of an admission policy as it stands alone.
-const NAMESPACES: &str = "\n      matchLabels: { getvpn.dev/injection: enabled }\n";
+const NAMESPACES: &str = "\n      matchExpressions: [{ key: getvpn.dev/injection, operator: In, values: [enabled, protect] }]\n";
 
 pub(crate) fn write(root: &Path) -> Result<()> {
     definitions(root)?;

@@ -6,14 +6,15 @@ metadata:
   name: getvpn-injection
   {{- include "getvpn.metadata" . | nindent 2 }}
 webhooks:
-  - name: injection.getvpn.dev
+  {{- range $value, $names := dict "enabled" (list "injection" "/mutate-pods") "protect" (list "protection" "/mutate-protected-pods") }}
+  - name: {{ first $names }}.getvpn.dev
     admissionReviewVersions:
       - v1
     clientConfig:
       service:
         name: getvpn-webhook
-        namespace: {{ .Release.Namespace }}
-        path: /mutate-pods
+        namespace: {{ $.Release.Namespace }}
+        path: {{ last $names }}
         port: 443
     rules:
       - apiGroups:
@@ -26,7 +27,9 @@ webhooks:
           - pods
         scope: Namespaced
     namespaceSelector:
-      {{- include "getvpn.namespaceSelector" . | nindent 6 }}
+      matchLabels:
+        getvpn.dev/injection: {{ $value }}
+      {{- include "getvpn.namespaceSelector" $ | nindent 6 }}
     objectSelector:
       matchExpressions:
         - key: getvpn.dev/inject
@@ -42,10 +45,11 @@ webhooks:
     matchConditions:
       - name: not-of-the-cluster
         expression: "!request.namespace.startsWith('kube-')"
-    failurePolicy: {{ .Values.injection.failurePolicy }}
+    failurePolicy: {{ $.Values.injection.failurePolicy }}
     matchPolicy: Equivalent
     reinvocationPolicy: IfNeeded
     # It writes Events.
     sideEffects: NoneOnDryRun
-    timeoutSeconds: {{ .Values.injection.timeoutSeconds }}
+    timeoutSeconds: {{ $.Values.injection.timeoutSeconds }}
+  {{- end }}
 {{- end }}

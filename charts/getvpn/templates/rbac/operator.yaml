@@ -6,7 +6,7 @@ metadata:
   name: getvpn-operator
   {{- include "getvpn.metadata" . | nindent 2 }}
 rules:
-  # Reads groups, sets and removes their finalizer; `spec` is never written.
+  # Reads groups, sets and removes their finalizer; adds labelled namespaces to the group `cluster`.
   - apiGroups:
       - getvpn.dev
     resources:
@@ -83,6 +83,20 @@ rules:
     verbs:
       - get
   {{- if not .Values.watchNamespaces }}
+  # Creates the GroupMember `protected` in namespaces that are labelled `protect`.
+  - apiGroups:
+      - getvpn.dev
+    resources:
+      - groupmembers
+    verbs:
+      - create
+  # Checks for a default StorageClass before it creates the group `cluster`.
+  - apiGroups:
+      - storage.k8s.io
+    resources:
+      - storageclasses
+    verbs:
+      - list
   # Knows which namespaces want injection, from their labels.
   - apiGroups:
       - ""
@@ -156,7 +170,7 @@ rules:
       - watch
       - create
       - patch
-  # Says who may talk to key servers; members enforce those of their pods.
+  # Says who may talk to key servers; lets encrypted packets pass in protected namespaces; members enforce those of their pods.
   - apiGroups:
       - networking.k8s.io
     resources:
@@ -232,6 +246,14 @@ metadata:
   namespace: {{ .Release.Namespace }}
   {{- include "getvpn.metadata" . | nindent 2 }}
 rules:
+  # Creates the group `cluster` for namespaces that are labelled `protect`.
+  - apiGroups:
+      - getvpn.dev
+    resources:
+      - getvpngroups
+      - securityassociations
+    verbs:
+      - create
   # Tells members the address of the enrolment endpoint.
   - apiGroups:
       - ""
@@ -349,7 +371,7 @@ rules:
       - watch
       - create
       - patch
-  # Says who may talk to key servers; members enforce those of their pods.
+  # Says who may talk to key servers; lets encrypted packets pass in protected namespaces; members enforce those of their pods.
   - apiGroups:
       - networking.k8s.io
     resources:

@@ -65,6 +65,40 @@ spec:
   policyName: getvpn-operator-changes-its-own
   validationActions: [Deny]
 ---
+# It creates getvpn's resources only for the label `getvpn.dev/injection=protect`.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: getvpn-operator-protects-namespaces
+  {{- include "getvpn.metadata" . | nindent 2 }}
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [getvpn.dev]
+        apiVersions: ["*"]
+        operations: [CREATE]
+        resources: [getvpngroups, groupmembers, securityassociations]
+  matchConditions:
+    - name: by-the-operator
+      expression: request.userInfo.username == '{{ $account }}'
+  validations:
+    - expression: >-
+        request.resource.resource != 'groupmembers' ? object.metadata.name == 'cluster'
+        : object.metadata.name == 'protected' && 'getvpn.dev/injection' in namespaceObject.metadata.labels
+        && namespaceObject.metadata.labels['getvpn.dev/injection'] == 'protect'
+      message: "the account of getvpn's operator may only create the group `cluster`, and the GroupMember `protected` in namespaces that ask for it"
+      reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: getvpn-operator-protects-namespaces
+  {{- include "getvpn.metadata" . | nindent 2 }}
+spec:
+  policyName: getvpn-operator-protects-namespaces
+  validationActions: [Deny]
+---
 # Its StatefulSets run key servers: with an account that has no permissions, and without a way to the node.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy

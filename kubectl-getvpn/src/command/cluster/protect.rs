@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
+use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberPlacement, SecurityAssociation};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use kube::api::{DeleteParams, Patch, PatchParams};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
+use operator_core::group_member::coverage::TRAFFIC_IN_CLEAR;
 use operator_core::group_member::pods::{has_member_on_node, is_going};
 use operator_core::labels;
+use operator_core::protection::{CREATED_BY, MEMBER, disallow, is_ours, listed};
 use operator_core::selection::{PodLabels, takes_part};
 use operator_core::sharing::GroupKey;
 use runtime::clock;
@@ -21,8 +23,8 @@ use super::Session;
 use crate::cli::{Protect, Targets};
 use crate::cluster::connection::{Connection, Kind};
 use crate::cluster::error::ClusterError;
-use crate::cluster::protection::{self, MEMBER, Placement, Plan, is_ours, listed};
-use crate::cluster::table::whole;
+use crate::cluster::protection;
+use crate::cluster::table::{items, whole};
 use crate::command::delivery::POLL_INTERVAL;
 use crate::command::{Failure, verdict};
 
@@ -41,33 +43,34 @@ impl Session {
             dry_run,
         } = arguments;
         let to = &self.connection;
-        let plan = Plan::new(to, &targets.namespaces, group, placement).await?;
-        let [group, association] = plan.group_resources();
+        let mut plan = protection::plan(to, &targets.namespaces, group, placement).await?;
+        let namespaces = BTreeSet::from_iter(targets.namespaces);
+        let mut random = [0; 4];
+        runtime::entropy::fill(&mut random);
+        let [group, association] = plan.group_resources(&namespaces, random);
         if dry_run {
             let mut items = if plan.existing.is_none() {
                 vec![group, association]
             } else {
                 Vec::new()
             };
-            items.extend(plan.network_policies.iter().map(|it| json!(it)));
-            items.extend(plan.namespaces.iter().map(|it| plan.member(it)));
+            items.extend(namespaces.iter().map(|it| plan.member(it)));
             let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
             say_text!("{}", whole(self.output, &list));
             return Ok(ExitCode::SUCCESS);
         }
         let deadline = clock::now() + targets.timeout;
-        let (home, name) = (to.within(&plan.group.namespace), &plan.group.name);
-        match (&plan.existing, plan.allowed()) {
+        let (home, name) = (to.within(&plan.group.namespace), &plan.group.name.clone());
+        if plan.existing.is_none() {
             // The group comes last, so that a repeated command finds both or creates both.
-            (None, _) => {
-                create::<SecurityAssociation>(to, &association).await?;
-                create::<GetVpnGroup>(to, &group).await?;
-            }
-            (Some(existing), Some(names)) => {
-                allow(&home, existing, &names, Some(plan.placement)).await?
-            }
-            (Some(_), None) => {}
+            create::<SecurityAssociation>(to, &association).await?;
+            create::<GetVpnGroup>(to, &group).await?;
         }
+        patch_group(&home, name, |group| {
+            plan.existing = Some(group.clone());
+            plan.allow(&namespaces)
+        })
+        .await?;
         let what = format!("group {}", plan.group);
         let is_ready = async || {
             Ok(condition(
@@ -78,17 +81,15 @@ impl Session {
         if !wait(&what, deadline, is_ready).await? {
             return Ok(verdict(false));
         }
-        for policy in &plan.network_policies {
-            create::<NetworkPolicy>(to, &json!(policy)).await?;
-        }
-        for namespace in &plan.namespaces {
+        for namespace in &namespaces {
             create::<GroupMember>(to, &plan.member(namespace)).await?;
-            label_namespace(to, namespace, Some(labels::ENABLED)).await?;
+            if !labels::has_injection(protection::namespace(to, namespace).await?.labels()) {
+                label_namespace(to, namespace, Some(labels::ENABLED)).await?;
+            }
         }
-        for namespace in plan
-            .namespaces
+        for namespace in namespaces
             .iter()
-            .filter(|_| plan.placement == Placement::Sidecar)
+            .filter(|_| plan.placement == MemberPlacement::Sidecar)
         {
             let there = to.within(namespace);
             let is_allowed = async || {
@@ -103,7 +104,7 @@ impl Session {
             restart(&there, |pod| !is_member(pod)).await?;
         }
         let mut done = true;
-        for namespace in &plan.namespaces {
+        for namespace in &namespaces {
             let there = to.within(namespace);
             done &= wait(&format!("pods of {namespace}"), deadline, async || {
                 all_registered(&there).await
@@ -125,7 +126,7 @@ impl Session {
                 to.within(namespace).list(None, "list GroupMembers").await?;
             let member = found
                 .into_iter()
-                .find(|it| it.name_any() == MEMBER && is_ours(it));
+                .find(|it| it.name_any() == MEMBER && is_ours(&it.metadata));
             members.push(member.ok_or_else(|| {
                 Failure::usage(format!(
                     "`protect` was not used on namespace `{namespace}`.\nNothing was changed."
@@ -164,25 +165,28 @@ impl Session {
                 .delete(MEMBER, &DeleteParams::default())
                 .await;
             deleted.map_err(ClusterError::api("delete the GroupMember"))?;
+            let ours = ListParams::default().labels(&format!("{}={}", CREATED_BY.0, CREATED_BY.1));
+            let policies = there.named::<NetworkPolicy>();
+            let deleted = policies
+                .delete_collection(&DeleteParams::default(), &ours)
+                .await;
+            deleted.map_err(ClusterError::api("delete the `getvpn-` NetworkPolicies"))?;
             for pod in &labelled {
                 label_pod(&there, pod, None).await?;
             }
             let key = GroupKey::of_member(member);
             let home = to.within(key.namespace);
-            let group = home.named::<GetVpnGroup>().get_opt(key.name).await;
-            let group = group.map_err(ClusterError::api("read the group"))?;
-            if let Some((group, mut names)) =
-                group.and_then(|it| listed(&it).map(|names| (it, names)))
+            let group = patch_group(&home, key.name, |it| disallow(it, namespace)).await?;
+            if group
+                .as_ref()
+                .and_then(listed)
+                .is_some_and(|names| names.is_empty())
             {
-                names.remove(namespace);
-                allow(&home, &group, &names, None).await?;
-                if names.is_empty() {
-                    say!(
-                        "No namespace uses group {key} now. To remove it: kubectl delete getvpngroup,securityassociation {} -n {}",
-                        key.name,
-                        key.namespace
-                    );
-                }
+                say!(
+                    "No namespace uses group {key} now. To remove it: kubectl delete getvpngroup,securityassociation {} -n {}",
+                    key.name,
+                    key.namespace
+                );
             }
         }
         Ok(ExitCode::SUCCESS)
@@ -253,28 +257,33 @@ where
     }
 }
 
-/// Sets the namespaces that a group allows by name. `placement` applies if the group allowed none.
-async fn allow(
+/// Applies the merge patch that `change` returns for a group, again after a conflict. Returns the group, if it exists.
+async fn patch_group(
     home: &Connection,
-    group: &GetVpnGroup,
-    names: &BTreeSet<String>,
-    placement: Option<Placement>,
-) -> Result<(), ClusterError> {
-    let allowed = match &group.spec.allowed_namespaces {
-        None if names.is_empty() => return Ok(()),
-        None => json!({ "from": "Selector", "names": names, "placement": placement }),
-        Some(old) if old.selector.is_none() && old.names.is_none() => return Ok(()),
-        Some(old) if names.is_empty() && old.selector.is_none() => Value::Null,
-        Some(_) => json!({ "names": Some(names).filter(|it| !it.is_empty()) }),
-    };
-    let patch = json!({ "spec": { "allowedNamespaces": allowed } });
-    merge(
-        &home.named::<GetVpnGroup>(),
-        &group.name_any(),
-        patch,
-        "change the group's `allowedNamespaces`",
-    )
-    .await
+    name: &str,
+    mut change: impl FnMut(&GetVpnGroup) -> Option<Value>,
+) -> Result<Option<GetVpnGroup>, ClusterError> {
+    let api = home.named::<GetVpnGroup>();
+    loop {
+        let group = api
+            .get_opt(name)
+            .await
+            .map_err(ClusterError::api("read the group"))?;
+        let Some(patch) = group.as_ref().and_then(&mut change) else {
+            return Ok(group);
+        };
+        match api
+            .patch(name, &PatchParams::default(), &Patch::Merge(patch))
+            .await
+        {
+            Err(kube::Error::Api(status)) if status.code == 409 => {}
+            result => {
+                return result
+                    .map(Some)
+                    .map_err(ClusterError::api("change the group's `allowedNamespaces`"));
+            }
+        }
+    }
 }
 
 async fn label_namespace(
@@ -374,6 +383,15 @@ async fn all_registered(there: &Connection) -> Result<Progress, ClusterError> {
         pods.len() as u64,
         status["pods"]["registered"].as_u64().unwrap_or(0),
     );
+    // An existing group may have no rule for these pods.
+    if let Some(found) = items(&status["conditions"])
+        .find(|it| it["type"] == TRAFFIC_IN_CLEAR && it["status"] == "True")
+    {
+        return Ok(Err(found["message"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()));
+    }
     let outsider = pods.iter().find(|pod| !is_member(pod));
     if outsider.is_none() && registered >= all {
         return Ok(Ok(()));

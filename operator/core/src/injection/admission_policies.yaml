@@ -8,7 +8,7 @@ spec:
   failurePolicy: Fail
   matchConstraints:
     namespaceSelector:
-      matchLabels: { getvpn.dev/injection: enabled }
+      matchExpressions: [{ key: getvpn.dev/injection, operator: In, values: [enabled, protect] }]
     resourceRules:
     - apiGroups: [""]
       apiVersions: [v1]
@@ -78,7 +78,7 @@ spec:
     kind: GetVpnGroup
   matchConstraints:
     namespaceSelector:
-      matchLabels: { getvpn.dev/injection: enabled }
+      matchExpressions: [{ key: getvpn.dev/injection, operator: In, values: [enabled, protect] }]
     resourceRules:
     - apiGroups: [""]
       apiVersions: [v1]
@@ -141,7 +141,7 @@ spec:
   failurePolicy: Fail
   matchConstraints:
     namespaceSelector:
-      matchLabels: { getvpn.dev/injection: enabled }
+      matchExpressions: [{ key: getvpn.dev/injection, operator: In, values: [enabled, protect] }]
     resourceRules:
     - apiGroups: [""]
       apiVersions: [v1]

@@ -4,10 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::conditions::Finding;
 use crate::group_member::status::INJECTION_ALLOWED;
-use crate::labels;
-
-/// The label by which a namespace demands a level of pod security (Kubernetes, Pod Security Admission).
-const POD_SECURITY: &str = "pod-security.kubernetes.io/enforce";
+use crate::labels::{self, POD_SECURITY};
 
 /// What is known about the place of a GroupMember.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +39,7 @@ pub fn allowed(circumstances: &Circumstances<'_>) -> Finding {
     }
     if let Some(namespace) = circumstances.namespace {
         let value = |label: &str| namespace.get(label).map(String::as_str);
-        if value(labels::INJECTION) != Some(labels::ENABLED) {
+        if !labels::has_injection(namespace) {
             let message = format!(
                 "the namespace has no label `{}: {}`: its pods get no sidecar",
                 labels::INJECTION,

@@ -21,7 +21,7 @@ use serde_json::Value;
 use crate::lists::join;
 use crate::selection::{self, PodLabels, Selectors, takes_part};
 use crate::sharing::{self, GroupKey};
-use crate::{fingerprint, labels};
+use crate::{fingerprint, labels, protection};
 
 pub use allowed::{Circumstances, admits_pods, allowed};
 pub use conflict::{Conflict, conflict};
@@ -43,6 +43,9 @@ const NO_NODE_AGENT: &str =
 
 /// Path at which pods are changed.
 pub const WEBHOOK_PATH: &str = "/mutate-pods";
+
+/// The path for namespaces with the label value [`labels::PROTECT`]. With a path of its own, the decision does not depend on a watch.
+pub const PROTECT_WEBHOOK_PATH: &str = "/mutate-protected-pods";
 
 /// The objects of one namespace, arranged so that what concerns a pod is found without a look at each of them.
 #[derive(Clone, Debug)]
@@ -162,6 +165,8 @@ pub enum Reason {
     GroupNotFound,
     /// A GroupMember names a group of another namespace, which does not allow it.
     NotAllowed,
+    /// The namespace is labelled to be protected, and does not have its GroupMember yet.
+    NotProtected,
     /// The pod's GroupMembers contradict each other.
     ConflictingMembers,
     /// A container, volume or token audience of the pod has a name that is the sidecar's.
@@ -184,12 +189,24 @@ impl Reason {
             Self::UnknownGroupMember => "UnknownGroupMember",
             Self::GroupNotFound => "GroupNotFound",
             Self::NotAllowed => "NotAllowed",
+            Self::NotProtected => "NotProtected",
             Self::ConflictingMembers => "ConflictingMembers",
             Self::NameTaken => "NameTaken",
             Self::NoNodeAgent => "NoNodeAgent",
             Self::SidecarAltered => "SidecarAltered",
             Self::Malformed => "Malformed",
         }
+    }
+}
+
+/// Like [`decide`], for a namespace that is labelled to be protected. No pod starts there before the GroupMember exists.
+pub fn decide_protected(pod: &Value, catalog: &Catalog<'_>, template: &Template) -> Decision {
+    match decide(pod, catalog, template) {
+        Decision::NotSelected if catalog.members.named(protection::MEMBER).is_none() => {
+            let message = "the namespace has the label `getvpn.dev/injection=protect` and no GroupMember `protected` yet; if this persists, `kubectl getvpn protect namespace NAME --dry-run` says why. The label does not work with `watchNamespaces`";
+            refuse(Reason::NotProtected, message, &[])
+        }
+        decision => decision,
     }
 }
 

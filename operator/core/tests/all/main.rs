@@ -16,6 +16,7 @@ mod member_status;
 mod namespace;
 mod network_policies;
 mod policy;
+mod protection;
 mod rollout;
 mod services;
 mod sharing;

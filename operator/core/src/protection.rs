@@ -1,0 +1,251 @@
+//! The prerequisites and resources for protecting whole namespaces. `kubectl getvpn protect` and the operator share them.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+
+use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberPlacement};
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+use serde_json::{Value, json};
+
+use crate::labels::{self, POD_SECURITY};
+use crate::network_policies::for_the_network;
+use crate::selection;
+use crate::sharing::{self, GroupKey};
+
+/// The name of the default group, which is in the operator's namespace.
+pub const GROUP: &str = "cluster";
+
+/// The name of the GroupMember in each protected namespace.
+pub const MEMBER: &str = "protected";
+
+/// The label of the resources that are created here. Only a group that has it gets further `allowedNamespaces`.
+pub const CREATED_BY: (&str, &str) = ("app.kubernetes.io/created-by", "getvpn-protect");
+
+const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+
+/// The namespace and name of a group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct GroupName {
+    pub namespace: String,
+    pub name: String,
+}
+
+impl FromStr for GroupName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parts = text
+            .split_once('/')
+            .filter(|(namespace, name)| is_name(namespace) && is_name(name));
+        let (namespace, name) = parts.ok_or("must be NAMESPACE/NAME, for example platform/shop")?;
+        Ok(Self {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+        })
+    }
+}
+
+impl fmt::Display for GroupName {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}", self.namespace, self.name)
+    }
+}
+
+/// Returns whether `text` has only the characters of a DNS label.
+pub fn is_name(text: &str) -> bool {
+    let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    !text.is_empty() && text.bytes().all(is_valid)
+}
+
+/// The group that namespaces are to join, and how.
+#[derive(Debug)]
+pub struct Plan {
+    pub group: GroupName,
+    /// The group, if it exists already.
+    pub existing: Option<GetVpnGroup>,
+    pub placement: MemberPlacement,
+    pub operator_namespace: String,
+}
+
+impl Plan {
+    /// Returns the reasons why a namespace with these GroupMembers cannot be protected, each with its remedy.
+    pub fn check<'a>(
+        &self,
+        namespace: &ObjectMeta,
+        members: impl IntoIterator<Item = &'a GroupMember>,
+    ) -> Vec<String> {
+        let name = namespace.name.as_deref().unwrap_or_default();
+        let (group, mut problems) = (&self.group, Vec::new());
+        let has_sidecars = self.placement == MemberPlacement::Sidecar;
+        if name == self.operator_namespace || name.starts_with("kube-") {
+            problems.push(format!(
+                "`{name}` is a system namespace, whose pods must start without getvpn; leave it out"
+            ));
+        }
+        if let Some(level) =
+            labels::get(namespace, POD_SECURITY).filter(|it| *it != "privileged" && has_sidecars)
+        {
+            problems.push(format!(
+                "namespace `{name}` enforces Pod Security `{level}`, which refuses the sidecar; use node agents, or label it `{POD_SECURITY}=privileged`"
+            ));
+        }
+        if let Some(existing) = &self.existing {
+            if existing.metadata.deletion_timestamp.is_some() {
+                problems.push(format!(
+                    "GetVpnGroup `{group}` is being deleted; wait until it is gone"
+                ));
+            }
+            if self.allowed().is_none() && !sharing::allows(existing, name, labels::of(namespace)) {
+                problems.push(format!(
+                    "GetVpnGroup `{group}` does not allow namespace `{name}`; ask its owner to add it to `spec.allowedNamespaces`"
+                ));
+            }
+            if has_sidecars && sharing::requires_node(existing, name) {
+                problems.push(format!("GetVpnGroup `{group}` allows `{name}` only through node agents; use those, or change its `spec.allowedNamespaces.placement`"));
+            }
+        }
+        let conflicts = |member: &&GroupMember| match selection::name(member) == MEMBER {
+            true => {
+                GroupKey::of_member(member).to_string() != group.to_string()
+                    || member.spec.placement != self.placement
+            }
+            false => member.spec.pod_selector.is_some(),
+        };
+        if let Some(other) = members.into_iter().find(conflicts) {
+            problems.push(format!(
+                "namespace `{name}` already has the GroupMember `{}`; edit that one, or remove it first",
+                selection::name(other)
+            ));
+        }
+        problems
+    }
+
+    fn allowed(&self) -> Option<BTreeSet<String>> {
+        listed(self.existing.as_ref()?)
+    }
+
+    /// Returns the merge patch that makes the existing group allow `namespaces`, if it needs one.
+    pub fn allow(&self, namespaces: &BTreeSet<String>) -> Option<Value> {
+        let (group, listed) = (self.existing.as_ref()?, self.allowed()?);
+        let names = &listed | namespaces;
+        let allowed = match group.spec.allowed_namespaces {
+            None => self.allowed_namespaces(&names),
+            Some(_) => json!({ "names": names }),
+        };
+        (names != listed).then(|| patch(group, &allowed))
+    }
+
+    fn allowed_namespaces(&self, names: &BTreeSet<String>) -> Value {
+        json!({ "from": "Selector", "names": names, "placement": self.placement })
+    }
+
+    /// Returns a new GetVpnGroup and its SecurityAssociation. `random` determines the group's number.
+    pub fn group_resources(&self, namespaces: &BTreeSet<String>, random: [u8; 4]) -> [Value; 2] {
+        let GroupName { namespace, name } = &self.group;
+        let group = json!({
+            "groupID": u32::from_be_bytes(random) >> 1,
+            "keyServers": {},
+            "identity": "Hostname",
+            "allowedNamespaces": self.allowed_namespaces(namespaces),
+        });
+        let association = json!({
+            "groupRef": { "name": name },
+            "order": 100,
+            // With the default, each 4.6 GB that one pod sends would rekey all of them.
+            "lifetimeKilobytes": u32::MAX,
+            "rules": [{ "name": "members", "action": "Permit", "between": "Members" }],
+        });
+        [
+            resource("GetVpnGroup", namespace, name, &group),
+            resource("SecurityAssociation", namespace, name, &association),
+        ]
+    }
+
+    /// Returns the GroupMember for all pods of a namespace.
+    pub fn member(&self, namespace: &str) -> Value {
+        let spec = json!({
+            "groupRef": { "name": self.group.name, "namespace": self.group.namespace },
+            "podSelector": {},
+            "placement": self.placement,
+            "networkPolicies": "Enforce",
+        });
+        resource("GroupMember", namespace, MEMBER, &spec)
+    }
+}
+
+/// Returns the placement of members unless the user chooses one.
+pub fn default_placement(has_agents: bool) -> MemberPlacement {
+    if has_agents {
+        MemberPlacement::Node
+    } else {
+        MemberPlacement::Sidecar
+    }
+}
+
+/// Returns the reason why the key servers of a new group would get no volumes.
+pub fn check_storage(classes: &[StorageClass]) -> Option<String> {
+    let is_default =
+        |it: &StorageClass| labels::annotation(&it.metadata, DEFAULT_CLASS) == Some("true");
+    (!classes.iter().any(is_default)).then(|| {
+        format!("the key servers need volumes, and there is no default StorageClass; annotate one with `{DEFAULT_CLASS}=true`")
+    })
+}
+
+/// Returns whether the object has the label [`CREATED_BY`].
+pub fn is_ours(object: &ObjectMeta) -> bool {
+    let (label, value) = CREATED_BY;
+    labels::get(object, label) == Some(value)
+}
+
+/// Returns the namespaces that a group allows by name, or `None` if only its owner may change them.
+pub fn listed(group: &GetVpnGroup) -> Option<BTreeSet<String>> {
+    let allowed = group.spec.allowed_namespaces.as_ref();
+    let takes_names = allowed.is_none_or(|it| it.selector.is_some() || it.names.is_some());
+    let names = allowed.into_iter().flat_map(|it| &it.names).flatten();
+    (takes_names && is_ours(&group.metadata)).then(|| names.cloned().collect())
+}
+
+/// Returns the merge patch that removes a namespace from those that are [`listed`], if it is one of them.
+pub fn disallow(group: &GetVpnGroup, namespace: &str) -> Option<Value> {
+    let mut names = listed(group)?;
+    names.take(namespace)?;
+    let has_selector = group.spec.allowed_namespaces.as_ref()?.selector.is_some();
+    let allowed = match names.is_empty() {
+        false => json!({ "names": names }),
+        true if has_selector => json!({ "names": null }),
+        true => Value::Null,
+    };
+    Some(patch(group, &allowed))
+}
+
+/// The patch replaces the whole list, so it fails with a conflict if the group has changed.
+fn patch(group: &GetVpnGroup, allowed: &Value) -> Value {
+    json!({
+        "metadata": { "resourceVersion": group.metadata.resource_version },
+        "spec": { "allowedNamespaces": allowed },
+    })
+}
+
+/// Returns the policy that lets encrypted packets pass `policy`. Kubernetes deletes it together with `policy`.
+pub fn transport_policy(policy: &NetworkPolicy) -> Option<NetworkPolicy> {
+    let mut transport = for_the_network(policy)?;
+    let own = transport.metadata.labels.insert(labels::of_operator());
+    own.extend(labels::from_pairs(&[CREATED_BY]));
+    transport.metadata.owner_references = Some(vec![OwnerReference {
+        api_version: "networking.k8s.io/v1".to_owned(),
+        kind: "NetworkPolicy".to_owned(),
+        name: policy.metadata.name.clone()?,
+        uid: policy.metadata.uid.clone()?,
+        ..OwnerReference::default()
+    }]);
+    Some(transport)
+}
+
+fn resource(kind: &str, namespace: &str, name: &str, spec: &Value) -> Value {
+    let (label, value) = CREATED_BY;
+    let metadata = json!({ "name": name, "namespace": namespace, "labels": { label: value } });
+    json!({ "apiVersion": "getvpn.dev/v1alpha1", "kind": kind, "metadata": metadata, "spec": spec })
+}

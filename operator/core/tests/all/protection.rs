@@ -1,0 +1,79 @@
+//! The prerequisites and changes for protecting namespaces.
+
+use std::collections::BTreeSet;
+
+use crds::v1alpha1::{GroupMember, MemberPlacement};
+use operator_core::protection::{Plan, check_storage, disallow};
+use serde_json::{Value, from_value, json};
+
+fn names(names: &[&str]) -> BTreeSet<String> {
+    names.iter().map(ToString::to_string).collect()
+}
+
+/// Returns a plan whose group was created for `shop` and then edited.
+fn plan(edit: impl FnOnce(&mut Value)) -> Plan {
+    let mut plan = Plan {
+        group: "vpn/cluster".parse().expect("a name"),
+        existing: None,
+        placement: MemberPlacement::Sidecar,
+        operator_namespace: "vpn".to_owned(),
+    };
+    let [mut group, _] = plan.group_resources(&names(&["shop"]), [255; 4]);
+    edit(&mut group);
+    plan.existing = Some(from_value(group).expect("a group"));
+    plan
+}
+
+fn problems(plan: &Plan, name: &str, level: &str, members: &[GroupMember]) -> String {
+    let namespace =
+        json!({ "name": name, "labels": { "pod-security.kubernetes.io/enforce": level } });
+    plan.check(&from_value(namespace).expect("metadata"), members)
+        .join("\n")
+}
+
+#[test]
+fn each_missing_prerequisite_is_named() {
+    let ours = plan(|_| ());
+    let mut member: GroupMember = from_value(ours.member("data")).expect("a GroupMember");
+    assert_eq!(problems(&ours, "data", "privileged", &[member.clone()]), "");
+    member.metadata.name = Some("web".to_owned());
+    assert!(problems(&ours, "data", "privileged", &[member]).contains("GroupMember `web`"));
+    assert!(problems(&ours, "data", "baseline", &[]).contains("Pod Security `baseline`"));
+    assert!(problems(&ours, "vpn", "privileged", &[]).contains("system namespace"));
+    let class = |is_default| {
+        let annotations = json!({ "storageclass.kubernetes.io/is-default-class": is_default });
+        [from_value(json!({ "metadata": { "annotations": annotations } })).expect("a class")]
+    };
+    assert_eq!(check_storage(&class("true")), None);
+    assert!(check_storage(&class("false")).is_some());
+}
+
+#[test]
+fn a_group_that_its_owner_manages_is_not_changed() {
+    for plan in [
+        plan(|group| group["metadata"]["labels"] = json!({})),
+        plan(|group| group["spec"]["allowedNamespaces"] = json!({ "from": "Same" })),
+    ] {
+        assert!(problems(&plan, "data", "privileged", &[]).contains("does not allow"));
+        assert_eq!(plan.allow(&names(&["data"])), None);
+        assert_eq!(disallow(&plan.existing.expect("a group"), "shop"), None);
+    }
+}
+
+#[test]
+fn a_patch_keeps_other_namespaces_and_applies_only_to_the_version_that_was_read() {
+    let plan = plan(|group| group["metadata"]["resourceVersion"] = json!("7"));
+    let patch = |allowed: Value| {
+        Some(
+            json!({ "metadata": { "resourceVersion": "7" }, "spec": { "allowedNamespaces": allowed } }),
+        )
+    };
+    assert_eq!(plan.allow(&names(&["shop"])), None);
+    assert_eq!(
+        plan.allow(&names(&["data"])),
+        patch(json!({ "names": ["data", "shop"] }))
+    );
+    let group = plan.existing.expect("a group");
+    assert_eq!(disallow(&group, "data"), None);
+    assert_eq!(disallow(&group, "shop"), patch(Value::Null));
+}
