@@ -4,6 +4,7 @@ pub mod cisco;
 mod cluster;
 pub mod completion;
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
@@ -12,6 +13,7 @@ pub use self::cluster::{ClusterCommand, Listing, MemberCommand, Protect, RsaComm
 use self::completion::Completer;
 pub use crate::cluster::arguments::ClusterArguments;
 pub use crate::cluster::table::Output;
+use crate::explain::Question;
 
 /// Group encrypted transport VPN: show and manage groups, key servers and members.
 #[derive(Parser)]
@@ -35,6 +37,32 @@ const EXAMPLES: &str = "Examples:
 
 Exit codes: 0 fine, 1 error, 2 usage or environment, 3 checks failed.";
 
+/// The packet that `explain` is about.
+#[derive(clap::Args, Debug)]
+pub struct Packet {
+    /// Source address. On a cluster also a pod or workload, as NAME, KIND/NAME or NAMESPACE/KIND/NAME
+    pub source: String,
+    /// Destination address. On a cluster also a pod, workload or Service
+    pub destination: String,
+    /// IP protocol, such as TCP, UDP or ICMP, or its number; all by default
+    #[arg(long, value_parser = crate::explain::protocol)]
+    pub protocol: Option<u8>,
+    /// Source and destination port; all by default
+    #[arg(long, num_args = 2, value_names = ["SOURCE", "DESTINATION"])]
+    pub ports: Vec<u16>,
+}
+
+impl Packet {
+    pub(crate) fn question(&self, source: IpAddr, destination: IpAddr) -> Question {
+        Question {
+            source,
+            destination,
+            protocol: self.protocol,
+            ports: self.ports.first().copied().zip(self.ports.get(1).copied()),
+        }
+    }
+}
+
 /// Commands.
 #[derive(Subcommand)]
 pub enum Command {
@@ -43,24 +71,16 @@ pub enum Command {
     /// Convert the GET VPN configuration of other products to getvpn resources
     #[command(subcommand)]
     Import(ImportCommand),
-    /// Show which rule of a group applies to a packet, from the resources in a file
+    /// Show which rule of a group applies to a packet, on the cluster or from the resources in files
     #[command(
-        after_help = "Example:\n  kubectl getvpn explain -f examples/quickstart.yaml 10.1.1.2 10.1.2.2 --protocol TCP --ports 50000 443"
+        after_help = "NetworkPolicies and presets are not considered.\n\nExamples:\n  kubectl getvpn explain front/deployment/web shop/service/api\n  kubectl getvpn explain -f examples/quickstart.yaml 10.1.1.2 10.1.2.2 --protocol TCP --ports 50000 443"
     )]
     Explain {
         /// File with GetVpnGroup and SecurityAssociation resources, or a folder of them; `-` for standard input
-        #[arg(short, long, required = true)]
+        #[arg(short, long)]
         file: Vec<PathBuf>,
-        /// Source address
-        source: std::net::IpAddr,
-        /// Destination address
-        destination: std::net::IpAddr,
-        /// IP protocol, such as TCP, UDP or ICMP, or its number; all by default
-        #[arg(long, value_parser = crate::explain::protocol)]
-        protocol: Option<u8>,
-        /// Source and destination port; all by default
-        #[arg(long, num_args = 2, value_names = ["SOURCE", "DESTINATION"])]
-        ports: Vec<u16>,
+        #[command(flatten)]
+        packet: Packet,
     },
     /// Real key servers and members on this machine, each in a network namespace
     #[command(subcommand)]

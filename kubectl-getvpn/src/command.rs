@@ -16,7 +16,7 @@ use crate::cli::completion::{self, Completer};
 use crate::cli::{Arguments, Command, ImportCommand};
 use crate::cluster::error::ClusterError;
 use crate::cluster::table::whole;
-use crate::explain::{Question, explain};
+use crate::explain::explain;
 use crate::import::cisco_ios::Addresses;
 use testbed::error::LabError;
 use testbed::resources::Resources;
@@ -77,23 +77,17 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode, Failure> {
             };
             Ok(import::run(&files, keep_routers.as_deref(), &addresses)?)
         }
-        Command::Explain {
-            file,
-            source,
-            destination,
-            protocol,
-            ports,
-        } => {
+        Command::Explain { file, packet } if file.is_empty() => cluster::explain(&arguments.cluster, &packet),
+        Command::Explain { file, packet } => {
+            let address = |text: &str| {
+                let message = format!("{text:?} is not an IP address; leave out --file to name pods");
+                text.parse().map_err(|_| Failure::usage(message))
+            };
+            let question = packet.question(address(&packet.source)?, address(&packet.destination)?);
             let resources = Resources::load(&file)?;
             for note in resources.notes() {
                 runtime::complain!("note: {note}");
             }
-            let question = Question {
-                source,
-                destination,
-                protocol,
-                ports: ports.first().copied().zip(ports.get(1).copied()),
-            };
             let explanations = explain(&resources, &question)?;
             if output.is_whole() {
                 say_text!("{}", whole(output, &explanations));

@@ -1,6 +1,7 @@
 //! Says what becomes of a packet, from the resources in files: by the member's own list first, then by the rules of its
 //! groups, and by the direction in which a group encrypts.
 
+mod pods;
 mod question;
 
 use std::fmt;
@@ -12,6 +13,7 @@ use operator_core::explain::{Answer, rules_in_order};
 use operator_core::group_member::coverage::in_clear;
 use serde::Serialize;
 
+pub(crate) use pods::{End, between};
 pub(crate) use question::{Question, protocol};
 
 use question::Fit;

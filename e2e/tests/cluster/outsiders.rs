@@ -7,6 +7,7 @@ use e2e::cluster::{Cluster, Namespace, TOOLS, group, member_pod};
 use serde_json::Value;
 
 use crate::NODES;
+use crate::command_line::Plugin;
 
 const LIMIT: Duration = Duration::from_secs(400);
 
@@ -49,6 +50,12 @@ fn an_ingress_controller_that_is_named_by_labels_is_answered_wherever_it_runs() 
         answer["failed"].clone()
     };
     assert_eq!(failed(&edge, "ingress", server), 1, "it does not encrypt");
+    Cluster::wait_for("`diagnose` to name the sender", LIMIT, || {
+        let (_, findings, _) = Plugin::new(&space).run(&["diagnose"], None);
+        anyhow::ensure!(findings.contains("from pod e2e-edge/ingress"), "{findings}");
+        Ok(Some(()))
+    })
+    .expect("named");
     let flow = r#"{"spec":{"bypassPods":[{
         "name": "ingress",
         "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "e2e-edge"}},

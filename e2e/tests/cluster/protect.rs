@@ -134,6 +134,29 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
         tested.contains(&format!("{ON_NODES}/{}", before.0)),
         "{tested}"
     );
+    // The plugin finds the group from a namespace that has joined it.
+    let tenant = Plugin::new(&db);
+    let services = &tenant.json(&["connectivity-test"])["services"];
+    assert_eq!(services[0]["to"], format!("Service {SIDECARS}/app"));
+    assert_eq!(
+        [&services[0]["answered"], &services[1]["answered"]],
+        [true, true]
+    );
+    let members = &tenant.json(&["status"])["group"]["groupMembers"];
+    assert_eq!(
+        members[0]["metadata"]["name"],
+        format!("{ON_NODES}/protected")
+    );
+    let explain = || {
+        tenant.json(&[
+            "explain",
+            &format!("{SIDECARS}/deployment/app"),
+            "service/app",
+        ])[0]
+            .take()
+    };
+    assert_eq!(explain()["to"], format!("{ON_NODES}/{}", before.0));
+    assert_eq!(explain()["result"], "rule `members` of `all` encrypts it");
 
     plugin.succeeds(&["unprotect", "namespace", ON_NODES]);
     call(&web, &db);
@@ -144,6 +167,10 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
         "the capture finds unencrypted packets: {seen:?}"
     );
     assert_eq!(only_pod(&db), before);
+    assert_eq!(
+        explain()["result"],
+        "no rule fits it, so it goes unencrypted"
+    );
     let allowed =
         &web.json(&["getvpngroup", "all"]).expect("the group")["spec"]["allowedNamespaces"];
     assert_eq!(allowed["names"], json!([SIDECARS]));
@@ -193,6 +220,8 @@ fn a_label_adds_a_namespace_to_the_default_group_before_any_pod_starts() {
         "--field-selector=reason=NotProtected",
     ];
     wait_for(&events, "/items/0/type", json!("Warning"));
+    let (code, findings, _) = Plugin::new(&web).run(&["diagnose"], None);
+    assert!(code == 3 && findings.contains("NotProtected"), "{findings}");
     let refused = web.apply(&member_pod("early", "none", NODES[0], &["true"], ""));
     assert!(format!("{:#}", refused.expect_err("refused")).contains("NotProtected"));
     assert!(

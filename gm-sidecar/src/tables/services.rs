@@ -11,9 +11,8 @@ use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
 use crds::feed::{Items, Settings};
-use crds::services::ServiceProtocol;
 use gm_core::feed::{Change, Changes, Target, Translations};
-use gm_core::ip::{Family, protocol};
+use gm_core::ip::Family;
 use ipnet::IpNet;
 
 use super::connections;
@@ -239,11 +238,7 @@ fn replace(
     after: Option<&[SocketAddr]>,
 ) {
     let kind = prefix(kind(target));
-    let number = match target.protocol {
-        ServiceProtocol::Tcp => protocol::TCP,
-        ServiceProtocol::Udp => protocol::UDP,
-        ServiceProtocol::Sctp => protocol::SCTP,
-    };
+    let number = target.protocol.number();
     let key = |index: Option<u32>| {
         let address = target.address.map(Field::Address).into_iter();
         let rest = [Field::Protocol(number), Field::Port(target.port)];

@@ -64,7 +64,7 @@ pub enum ClusterCommand {
     /// Show everything about a group on one page: conditions, keys, key servers, members
     #[command(after_help = "Example:\n  kubectl getvpn status wan -n branches")]
     Status {
-        /// The group; optional if there is only one
+        /// The group; optional if the namespace has or joins only one
         #[arg(value_parser = reference::group)]
         group: Option<String>,
     },
@@ -160,17 +160,17 @@ pub enum ClusterCommand {
     },
     /// Test whether members of a group reach each other, and whether their traffic is encrypted
     #[command(
-        after_help = "Sidecars ask by TCP, else UDP, else ICMP, at ports that the rules encrypt. Only an answer that comes encrypted counts,\nand a sidecar that asks watches its pod's interfaces for packets of question and answer unencrypted: exit code 3 when an\nanswer is missing or such a packet is seen. Other traffic of the members is shown and changes nothing. What passes members\nby, for example a mirror port, is not seen here."
+        after_help = "Sidecars ask by TCP, else UDP, else ICMP, at ports that the rules encrypt. Only an answer that comes encrypted counts,\nand a sidecar that asks watches its pod's interfaces for packets of question and answer unencrypted: exit code 3 when an\nanswer is missing or such a packet is seen. Other traffic of the members is shown and changes nothing. What passes members\nby, for example a mirror port, is not seen here.\n\nOne member of each namespace also connects to the TCP ports of the Services that lead only to members."
     )]
     ConnectivityTest {
-        /// The group
+        /// The group; optional if the namespace has or joins only one
         #[arg(value_parser = reference::group)]
-        group: String,
-        /// Largest number of members to test, chosen by name
+        group: Option<String>,
+        /// Largest number of members to test, taken from each namespace in turn
         #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u16).range(2..=64))]
         members: u16,
     },
-    /// Find problems in a namespace and suggest fixes; exit code 3 if there are any
+    /// Find problems in a namespace and in those that share its groups, and suggest fixes; exit code 3 if there are any
     Diagnose,
     /// Print the NetworkPolicies that let encrypted packets through, one beside each that you have
     #[command(

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use crds::pod::{PROGRAM, TUN_NAME};
 use crds::v1alpha1::{Flow as Exception, MemberDirection};
 use operator_core::explain::Flow;
+use operator_core::services::Place;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -22,6 +23,8 @@ use super::protected::{TCP, UDP};
 #[derive(Clone, Debug)]
 pub struct Participant {
     pub pod: String,
+    pub namespace: String,
+    pub place: Place,
     pub address: IpAddr,
     /// What it leaves unencrypted by itself, whatever the group's rules say.
     pub bypass: Vec<Exception>,
@@ -117,16 +120,11 @@ pub fn in_clear(probes: &[Probe]) -> u64 {
     probes.iter().filter_map(|probe| probe.in_clear).sum()
 }
 
-/// Asks from one member to another by `flow`, and waits for the answer.
-pub async fn probe(
-    connection: &Connection,
-    from: &Participant,
-    to: &Participant,
-    flow: Option<Flow>,
-) -> Probe {
+/// Asks from one member to another by `flow`, or by TCP to a Service, and waits for the answer.
+pub async fn probe(connection: &Connection, from: &str, to: &str, flow: Option<Flow>) -> Probe {
     let mut probe = Probe {
-        from: from.pod.clone(),
-        to: to.pod.clone(),
+        from: from.to_owned(),
+        to: to.to_owned(),
         by: None,
         answered: None,
         in_clear: None,
@@ -135,10 +133,10 @@ pub async fn probe(
     let Some(flow) = flow else {
         return probe;
     };
-    let asked = ask(connection, &from.pod, flow);
+    let asked = ask(connection, from, flow);
     let outcome = if flow.protocol == UDP {
         // No kernel answers a datagram by another one, so that both ends have to ask at the same time.
-        let (outcome, other) = tokio::join!(asked, ask(connection, &to.pod, flow.back()));
+        let (outcome, other) = tokio::join!(asked, ask(connection, to, flow.back()));
         outcome.beside(other)
     } else {
         asked.await

@@ -86,6 +86,8 @@ pub struct Facts {
     pub to_come: Vec<BTreeMap<String, String>>,
     /// StatefulSets of key servers whose pods the API server refuses, and why.
     pub refused: Vec<(String, String)>,
+    /// Whether the namespace has the label `getvpn.dev/injection=protect`.
+    pub has_protect_label: bool,
     /// Why no operator looks after the namespace, if none does.
     pub unattended: Option<Finding>,
     /// Rows of key servers, as [`super::resources::key_server_rows`] gives them.
@@ -304,6 +306,13 @@ mod tests {
         assert!(
             found[0].message.ends_with("from 10.1.0.9 4 s ago"),
             "{found:?}"
+        );
+        let mut named = sender("clear", 4);
+        named["sourceName"] = json!("pod edge/ingress");
+        let message = &judge(json!([named]))[0].message;
+        assert!(
+            message.ends_with("from pod edge/ingress (10.1.0.9) 4 s ago"),
+            "{message}"
         );
         for over in [
             json!([]),

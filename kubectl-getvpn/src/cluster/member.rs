@@ -38,8 +38,8 @@ pub fn runs(object: &Pod) -> bool {
     })
 }
 
-/// Returns the name of a pod as [`ask`] takes it: `NAMESPACE/NAME` if it is in another namespace.
-pub fn name(connection: &Connection, object: &Pod) -> String {
+/// Returns the name of an object as [`ask`] takes it: `NAMESPACE/NAME` if it is in another namespace.
+pub fn name(connection: &Connection, object: &impl ResourceExt) -> String {
     match object.namespace().filter(|it| *it != connection.namespace) {
         Some(namespace) => format!("{namespace}/{}", object.name_any()),
         None => object.name_any(),

@@ -4,6 +4,7 @@
 //! port with the client certificate of the Secret `GROUP-admin`, or for reading `GROUP-reader`; what only a member knows, of its sidecar by `exec`. So
 //! whoever uses a command needs the rights for these, and no more.
 
+pub mod addresses;
 pub mod arguments;
 pub mod certificate;
 pub mod connection;

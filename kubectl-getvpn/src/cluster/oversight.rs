@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
-use k8s_openapi::api::core::v1::{Event, Pod};
+use k8s_openapi::api::core::v1::{Event, Namespace, Pod};
 use kube::api::ListParams;
+use kube::{Api, ResourceExt};
 use operator_core::group_member::selector::NO_MATCHING_PODS;
 use operator_core::{labels, names, rbac};
 use serde_json::Value;
@@ -60,6 +61,21 @@ pub async fn add(
     Ok(blind.then(|| {
         "whether an operator looks after these namespaces is not known: that needs the right to `list` pods or leases of the operator's namespace".to_owned()
     }))
+}
+
+/// Marks the namespaces that are labelled to be protected, if the user may list namespaces.
+pub async fn add_labelled(connection: &Connection, all: &mut BTreeMap<String, Facts>) {
+    let labelled =
+        ListParams::default().labels(&format!("{}={}", labels::INJECTION, labels::PROTECT));
+    let namespaces = Api::<Namespace>::all(connection.client.clone());
+    for namespace in namespaces.list(&labelled).await.into_iter().flatten() {
+        let name = namespace.name_any();
+        if namespace.metadata.deletion_timestamp.is_none()
+            && (connection.all_namespaces || name == connection.namespace)
+        {
+            all.entry(name).or_default().has_protect_label = true;
+        }
+    }
 }
 
 /// Whether a GroupMember chooses no pod that there is.

@@ -17,7 +17,7 @@ const ICMP: u8 = 1;
 const ICMP_V6: u8 = 58;
 
 /// A port where hardly anybody listens, and that kernels do not give out by themselves.
-const FREE: u16 = 61_009;
+pub const FREE: u16 = 61_009;
 
 /// The policy of a group as its key servers get it.
 /// Errors: What the API server answers; a usage error for a group that was not accepted.
@@ -42,16 +42,7 @@ pub async fn policy_of(connection: &Connection, group: &str) -> Result<GroupPoli
 
 /// A flow from one member to another that is encrypted both ways: by TCP if possible, else UDP, else ICMP.
 pub fn flow(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Option<Flow> {
-    let encrypts = |member: &Participant| match member.direction {
-        MemberDirection::Inherit => policy.direction == Direction::Both,
-        MemberDirection::Bidirectional | MemberDirection::InboundOptional => true,
-        MemberDirection::InboundOnly => false,
-    };
-    if !encrypts(from) || !encrypts(to) {
-        return None;
-    }
-    let policy = between(policy, from, to);
-    let encrypted = |flow: &Flow| matches!(explain(&policy, flow), Answer::Rule { rule, .. } if rule.action == Action::Permit);
+    let policy = between(policy, from, to)?;
     let found = |protocol, ports| {
         let flow = Flow {
             source: from.address,
@@ -59,7 +50,7 @@ pub fn flow(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Optio
             protocol,
             ports,
         };
-        (encrypted(&flow) && encrypted(&flow.back())).then_some(flow)
+        is_encrypted(&policy, flow).then_some(flow)
     };
     let sources = ports(&policy, |rule| &rule.source_ports);
     let destinations = ports(&policy, |rule| &rule.destination_ports);
@@ -81,9 +72,33 @@ pub fn flow(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Optio
     found(ping, None)
 }
 
+/// Returns whether a TCP connection from [`FREE`] to a port of another member is encrypted both ways.
+pub fn encrypts_tcp(policy: &GroupPolicy, from: &Participant, to: &Participant, port: u16) -> bool {
+    let flow = Flow {
+        source: from.address,
+        destination: to.address,
+        protocol: TCP,
+        ports: Some((FREE, port)),
+    };
+    between(policy, from, to).is_some_and(|policy| is_encrypted(&policy, flow))
+}
+
+fn is_encrypted(policy: &GroupPolicy, flow: Flow) -> bool {
+    let is_permitted = |flow: &Flow| matches!(explain(policy, flow), Answer::Rule { rule, .. } if rule.action == Action::Permit);
+    is_permitted(&flow) && is_permitted(&flow.back())
+}
+
 /// The policy as the two members have it: what they leave unencrypted by themselves comes first. Rules for others are left
-/// out.
-fn between(policy: &GroupPolicy, from: &Participant, to: &Participant) -> GroupPolicy {
+/// out. Returns `None` if one of them sends everything unencrypted.
+fn between(policy: &GroupPolicy, from: &Participant, to: &Participant) -> Option<GroupPolicy> {
+    let encrypts = |member: &Participant| match member.direction {
+        MemberDirection::Inherit => policy.direction == Direction::Both,
+        MemberDirection::Bidirectional | MemberDirection::InboundOptional => true,
+        MemberDirection::InboundOnly => false,
+    };
+    if !encrypts(from) || !encrypts(to) {
+        return None;
+    }
     let mut merged = policy.clone();
     let associations = merged.security_associations.iter_mut();
     if let Some(first) = associations.min_by_key(|association| association.order) {
@@ -98,7 +113,7 @@ fn between(policy: &GroupPolicy, from: &Participant, to: &Participant) -> GroupP
         let rules = &mut association.rules;
         rules.retain(|rule| fits(rule, from, to) || fits(rule, to, from));
     }
-    merged
+    Some(merged)
 }
 
 /// Ports to try. What becomes of a port changes only where a range of some rule begins or ends, so the last port before
@@ -155,6 +170,8 @@ mod tests {
 
     fn member(address: &str) -> Participant {
         Participant {
+            namespace: String::new(),
+            place: Default::default(),
             pod: address.to_owned(),
             address: address.parse().expect("an address"),
             bypass: Vec::new(),

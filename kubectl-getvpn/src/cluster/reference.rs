@@ -48,6 +48,12 @@ pub fn group_member(text: &str) -> Result<String, String> {
     name_of::<GroupMember>(text, "gvm")
 }
 
+/// Returns the name in `service/NAME`.
+pub fn service(text: &str) -> Option<&str> {
+    let (kind, name) = text.split_once('/')?;
+    means::<Service>(kind, "svc").then_some(name)
+}
+
 /// The one of `known` that was probably meant by `name`.
 pub fn alike<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     known

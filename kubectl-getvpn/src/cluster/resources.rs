@@ -9,16 +9,17 @@ use kube::ResourceExt;
 use kube::api::ListParams;
 use operator_core::group_member::pods::concerned;
 use operator_core::labels;
+use operator_core::lists::distinct;
 use operator_core::selection::Selectors;
-use operator_core::sharing::{GroupKey, names_local_group};
+use operator_core::sharing::GroupKey;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::connection::Connection;
-use super::error::{ClusterError, words};
+use super::error::{ClusterError, is_forbidden, words};
 use super::key_servers::KeyServers;
-use super::reference;
 use super::table::{Column, items, span};
+use super::{member, reference};
 
 pub use cooperation::{KEY_SERVERS, key_server_rows};
 
@@ -112,11 +113,8 @@ pub async fn group_rows(
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
     let groups = groups(connection, name).await?;
-    let members = match name {
-        Some(_) => {
-            let members = connection.named::<GroupMember>();
-            Some(members.list(&ListParams::default()).await)
-        }
+    let members = match name.and(groups.first()) {
+        Some(group) => Some(member_reports(connection, group).await),
         None => None,
     };
     Ok(groups
@@ -124,9 +122,7 @@ pub async fn group_rows(
         .map(|group| {
             let mut row = value(group);
             match &members {
-                Some(Ok(members)) => {
-                    row["groupMembers"] = reports(&group.name_any(), &members.items)
-                }
+                Some(Ok(members)) => row["groupMembers"] = members.clone(),
                 Some(Err(error)) => row["groupMembersError"] = words(error).into(),
                 None => {}
             }
@@ -175,21 +171,30 @@ pub(super) fn remove(object: &mut Value, pointer: &str, names: &[&str]) {
     }
 }
 
-/// What is said of those of `members` that are for a group.
-fn reports(group: &str, members: &[GroupMember]) -> Value {
-    let of_group = |member: &&GroupMember| names_local_group(member, group);
-    members
-        .iter()
-        .filter(of_group)
-        .map(|member| {
-            let conditions = member.status.as_ref().map(|status| &status.conditions);
-            json!({
+/// Returns the conditions of a group's GroupMembers. Those of other namespaces are named `NAMESPACE/NAME`, and are left out with
+/// a note if the user may not read them.
+async fn member_reports(connection: &Connection, group: &GetVpnGroup) -> kube::Result<Value> {
+    let (key, mut reports) = (GroupKey::of(group), Vec::new());
+    let shared = group.status.iter().flat_map(|it| &it.namespaces).flatten();
+    for namespace in distinct(shared.chain([&connection.namespace])) {
+        let api = connection.within(namespace).named::<GroupMember>();
+        let members = match api.list(&ListParams::default()).await {
+            Err(error) if is_forbidden(&error) && *namespace != connection.namespace => {
+                runtime::complain!("note: namespace {namespace} is left out: {}", words(&error));
+                continue;
+            }
+            result => result?,
+        };
+        for object in members.iter().filter(|it| GroupKey::of_member(it) == key) {
+            let conditions = object.status.as_ref().map(|status| &status.conditions);
+            reports.push(json!({
                 "kind": "GroupMember",
-                "metadata": {"name": member.name_any()},
+                "metadata": {"name": member::name(connection, object)},
                 "status": {"conditions": conditions},
-            })
-        })
-        .collect()
+            }));
+        }
+    }
+    Ok(reports.into())
 }
 
 /// Members as key servers know them.

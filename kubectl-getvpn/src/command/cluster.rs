@@ -2,6 +2,8 @@
 
 mod check;
 mod complete;
+mod connectivity;
+mod explain;
 mod inspect;
 mod list;
 mod logs;
@@ -16,15 +18,16 @@ use std::process::ExitCode;
 use crds::admin::request::{AdmitRequest, EvictRequest, RekeyAccepted, RekeyRequest};
 use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Service;
-use kube::ResourceExt;
+use operator_core::lists::distinct;
 use operator_core::member_configuration::external_key_servers;
 use operator_core::names;
+use operator_core::sharing::{GroupKey, is_foreign};
 
 pub(crate) use self::complete::names;
 use self::list::List;
 use super::Failure;
 use super::delivery::{Delivery, POLL_INTERVAL};
-use crate::cli::{ClusterArguments, ClusterCommand, Listing, MemberCommand, Output};
+use crate::cli::{ClusterArguments, ClusterCommand, Listing, MemberCommand, Output, Packet};
 use crate::cluster::connection::Connection;
 use crate::cluster::error::ClusterError;
 use crate::cluster::key_servers::{KeyServers, host_of};
@@ -47,17 +50,28 @@ pub(crate) fn run(
     arguments: &ClusterArguments,
     command: ClusterCommand,
 ) -> Result<ExitCode, Failure> {
-    let executor = executor().map_err(|error| Failure::usage(format!("cannot start: {error}")))?;
     if arguments.output == Output::Name && !command.lists() {
         let message = "`-o name` is for lists: groups, keyservers, members and sa";
         return Err(Failure::usage(message));
     }
+    with_session(arguments, async |session| session.run(command).await)
+}
+
+pub(crate) fn explain(arguments: &ClusterArguments, packet: &Packet) -> Result<ExitCode, Failure> {
+    with_session(arguments, async |session| session.explain(packet).await)
+}
+
+fn with_session(
+    arguments: &ClusterArguments,
+    command: impl AsyncFnOnce(&Session) -> Result<ExitCode, Failure>,
+) -> Result<ExitCode, Failure> {
+    let executor = executor().map_err(|error| Failure::usage(format!("cannot start: {error}")))?;
     executor.block_on(async {
         let session = Session {
             connection: Connection::open(arguments).await?,
             output: arguments.output,
         };
-        let ended = session.run(command).await;
+        let ended = command(&session).await;
         ended.map_err(|failure| match failure {
             Failure::Cluster(error) => error.from_server(&session.connection.server).into(),
             other => other,
@@ -71,13 +85,8 @@ impl Session {
         match command {
             ClusterCommand::Protect(arguments) => self.protect(arguments).await,
             ClusterCommand::Unprotect(targets) => self.unprotect(targets).await,
-            ClusterCommand::Status { group: Some(group) } => self.status(&group).await,
-            ClusterCommand::Status { group: None } => {
-                let (namespace, group) = self.only_group().await?;
-                let there = Self {
-                    connection: to.within(&namespace),
-                    output: self.output,
-                };
+            ClusterCommand::Status { group } => {
+                let (there, group) = self.at_group(group).await?;
                 there.status(&group).await
             }
             ClusterCommand::Groups { listing, array } => {
@@ -126,7 +135,8 @@ impl Session {
             },
             ClusterCommand::EncryptStatus { pod } => self.encrypt_status(&pod).await,
             ClusterCommand::ConnectivityTest { group, members } => {
-                self.connectivity(&group, members).await
+                let (there, group) = self.at_group(group).await?;
+                there.connectivity(&group, members).await
             }
             ClusterCommand::Diagnose => self.diagnose().await,
             ClusterCommand::NetworkPolicies => self.network_policies().await,
@@ -147,22 +157,51 @@ impl Session {
         }
     }
 
-    /// Namespace and name of the group where there is one.
+    /// Returns a session in the namespace of a group, and the group's name.
+    async fn at_group(&self, name: Option<String>) -> Result<(Self, String), ClusterError> {
+        let (namespace, name) = match name {
+            Some(name) => (self.connection.namespace.clone(), name),
+            None => self.only_group().await?,
+        };
+        let connection = self.connection.within(&namespace);
+        Ok((
+            Self {
+                connection,
+                output: self.output,
+            },
+            name,
+        ))
+    }
+
+    /// Returns the namespace and name of the only group in the namespace, or else of the only one that its GroupMembers name.
     async fn only_group(&self) -> Result<(String, String), ClusterError> {
         let to = &self.connection;
         let groups = resources::groups(to, None).await?;
+        let mut members: Vec<GroupMember> = Vec::new();
+        if groups.is_empty() {
+            members = to.list(None, "list GroupMembers").await?;
+        }
+        let named = members
+            .iter()
+            .filter(|it| is_foreign(it))
+            .map(GroupKey::of_member);
+        let groups = distinct(groups.iter().map(GroupKey::of).chain(named));
         let place = if to.all_namespaces {
             "any namespace".to_owned()
         } else {
             format!("namespace `{}`", to.namespace)
         };
         match groups.as_slice() {
-            [group] => Ok((group.namespace().unwrap_or_default(), group.name_any())),
+            [group] => Ok((group.namespace.to_owned(), group.name.to_owned())),
             [] => Err(ClusterError::Usage(format!(
                 "there is no GetVpnGroup in {place}; `kubectl getvpn groups -A` lists all"
             ))),
             several => {
-                let names: Vec<String> = several.iter().map(ResourceExt::name_any).collect();
+                let argument = |group: &GroupKey<'_>| match group.namespace == to.namespace {
+                    true => group.name.to_owned(),
+                    false => format!("{} -n {}", group.name, group.namespace),
+                };
+                let names: Vec<String> = several.iter().map(argument).collect();
                 Err(ClusterError::Usage(format!(
                     "there are several groups in {place}; name one of {}",
                     names.join(", ")
@@ -271,7 +310,7 @@ impl Session {
                 "GroupMember `{name}` selects pods, whose sidecars get their configuration by themselves; make one without `podSelector` for a gateway"
             )));
         }
-        if operator_core::sharing::is_foreign(&member) {
+        if is_foreign(&member) {
             return Err(Failure::usage(format!(
                 "GroupMember `{name}` names a group of another namespace; create that of a gateway or VM in the group's namespace"
             )));

@@ -51,7 +51,7 @@ pub(super) enum Fit {
 
 impl Question {
     /// Whether there can be such a packet.
-    pub(super) fn check(&self) -> Result<(), LabError> {
+    pub(crate) fn check(&self) -> Result<(), LabError> {
         if self.source.is_ipv4() == self.destination.is_ipv4() {
             return Ok(());
         }

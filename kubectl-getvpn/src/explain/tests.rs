@@ -144,3 +144,56 @@ fn a_rule_between_members_applies_under_a_condition() {
         "wan: rule `all` of `wan` encrypts it if both addresses belong to pods of the group; otherwise no rule fits it, so it goes unencrypted"
     );
 }
+
+#[test]
+fn a_packet_between_pods_is_explained_by_the_groups_of_both() {
+    let end = |name: &str, namespace: &str, rule: &str| {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let networks = "Permit, source: 10.0.0.0/8, destination: 10.0.0.0/8";
+        let rule = if rule.is_empty() { networks } else { rule };
+        std::fs::write(&file, text("", "").replace(networks, rule)).expect("written");
+        let resources = Resources::load(&[file.path().to_owned()]).expect("valid");
+        let mut member = resources.members[0].clone();
+        member.spec.group_ref.namespace = Some(namespace.to_owned());
+        let groups = vec![(member, resources.policy("wan").expect("a policy"))];
+        End {
+            name: name.to_owned(),
+            groups,
+        }
+    };
+    let question = Question {
+        source: [10, 1, 1, 2].into(),
+        destination: [10, 1, 2, 2].into(),
+        protocol: Some(17),
+        ports: None,
+    };
+    let outsider = End {
+        name: "ingress".to_owned(),
+        groups: Vec::new(),
+    };
+    let [web, db, other] = [("web", "a"), ("db", "a"), ("other", "b")]
+        .map(|(name, namespace)| end(name, namespace, "Permit, between: Members"));
+    assert_eq!(
+        between(&web, &db, &question),
+        "rule `all` of `wan` encrypts it"
+    );
+    for receiver in [&other, &outsider] {
+        assert_eq!(
+            between(&web, receiver, &question),
+            "no rule fits it, so it goes unencrypted"
+        );
+    }
+    assert_eq!(
+        between(&outsider, &web, &question),
+        "ingress is not a member pod, so it goes unencrypted"
+    );
+
+    let (web, other) = (end("web", "a", ""), end("other", "b", ""));
+    for (sender, receiver) in [(&web, &other), (&web, &outsider), (&outsider, &web)] {
+        let text = between(sender, receiver, &question);
+        assert!(
+            text.contains("Group a/wan of web requires encryption"),
+            "{text}"
+        );
+    }
+}

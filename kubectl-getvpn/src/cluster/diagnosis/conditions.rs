@@ -40,6 +40,11 @@ const REMEDIES: &[(&str, &str)] = &[
 pub(super) fn diagnose(object: &Value, findings: &mut Vec<Finding>) {
     let conditions = || items(&object["status"]["conditions"]);
     let (kind, name) = (text(&object["kind"]), text(&object["metadata"]["name"]));
+    // A GroupMember of another namespace is named `NAMESPACE/NAME`.
+    let name = match name.split_once('/') {
+        Some((namespace, name)) => format!("{name} -n {namespace}"),
+        None => name.to_owned(),
+    };
     let mut found = about(named(object), findings);
     if conditions().next().is_none() {
         let message = "the operator has not looked at it yet";

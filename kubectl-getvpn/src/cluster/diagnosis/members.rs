@@ -96,7 +96,11 @@ fn senders(state: &Value, rule: &str) -> Option<String> {
         .filter(|offender| offender["reason"] == "clear")
         .filter_map(|offender| {
             let ago = offender["lastSeenSeconds"].as_u64()?;
-            let source = text(&offender["source"]);
+            let address = text(&offender["source"]);
+            let source = match offender["sourceName"].as_str() {
+                Some(name) => format!("{name} ({address})"),
+                None => address.to_owned(),
+            };
             (ago <= RECENT_SECONDS).then(|| format!("{source} {ago} s ago"))
         })
         .collect();

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::group_member::pods::{is_left_behind, without_sidecar};
 use operator_core::labels;
+use operator_core::protection::MEMBER;
 use operator_core::selection::Selectors;
 use serde::Deserialize;
 use serde_json::Value;
@@ -26,6 +27,11 @@ pub(super) fn diagnose(facts: &Facts, findings: &mut Vec<Finding>) {
         return;
     };
     let selectors = Selectors::new(&members);
+    if facts.has_protect_label && selectors.named(MEMBER).is_none() {
+        let message = "the namespace is labelled to be protected, and this GroupMember is missing, so new pods are refused";
+        let remedy = "`kubectl get events --field-selector reason=NotProtected` names the missing prerequisite";
+        about(format!("GroupMember/{MEMBER}"), findings).error("NotProtected", message, remedy);
+    }
     left_behind(facts, &selectors, findings);
     for (object, member) in objects.into_iter().zip(&members) {
         let name = member.name_any();

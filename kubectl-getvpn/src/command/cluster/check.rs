@@ -9,17 +9,17 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::api::core::v1::{Event, Pod};
 use kube::ResourceExt;
 use operator_core::labels::{KEY_SERVER, MEMBER, ROLE};
+use operator_core::lists::distinct;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::Session;
 use super::logs::last_lines;
-use crate::cluster::connectivity::{Participant, difference, in_clear, passed, probe};
 use crate::cluster::diagnosis::{Facts, Finding, diagnose};
 use crate::cluster::error::{ClusterError, words};
 use crate::cluster::system_dump::{OPERATOR, SystemDump, container};
-use crate::cluster::table::{Column, render, whole};
-use crate::cluster::{member, oversight, protected, resources};
+use crate::cluster::table::{Column, items, render};
+use crate::cluster::{addresses, member, oversight, resources};
 use crate::command::{Failure, verdict};
 use crate::private_file;
 
@@ -30,21 +30,6 @@ const FINDINGS: &[Column] = &[
     Column::new("MESSAGE", "/message"),
     Column::new("REMEDY", "/remedy"),
 ];
-const PROBES: &[Column] = &[
-    Column::new("FROM", "/from"),
-    Column::new("TO", "/to"),
-    Column::new("BY", "/by"),
-    Column::new("ANSWERED", "/answered"),
-    Column::new("IN-CLEAR", "/inClear"),
-    Column::new("ERROR", "/error"),
-];
-const DIFFERENCES: &[Column] = &[
-    Column::new("POD", "/pod"),
-    Column::new("ENCRYPTED", "/encrypted"),
-    Column::new("DECRYPTED", "/decrypted"),
-    Column::new("CLEAR-DROPPED", "/clearDropped"),
-    Column::new("DROPPED", "/dropped"),
-];
 /// Lines of each log in a dump.
 const LOG_LINES: i64 = 2000;
 
@@ -52,81 +37,8 @@ const LOG_LINES: i64 = 2000;
 type ByNamespace = BTreeMap<String, Facts>;
 
 impl Session {
-    pub(super) async fn connectivity(&self, group: &str, most: u16) -> Result<ExitCode, Failure> {
-        let to = &self.connection;
-        let object = resources::group(to, group).await?;
-        let policy = protected::policy_of(to, group).await?;
-        let mut members: Vec<Participant> = resources::member_pods(to, &object)
-            .await?
-            .into_iter()
-            // A Job's pod that has ended still has its address.
-            .filter(|(pod, _)| member::runs(pod))
-            .filter_map(|(pod, member)| {
-                let address = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
-                Some(Participant {
-                    pod: member::name(to, &pod),
-                    address,
-                    bypass: member.spec.bypass,
-                    direction: member.spec.direction,
-                })
-            })
-            .collect();
-        members.sort_by(|one, other| one.pod.cmp(&other.pod));
-        members.truncate(usize::from(most));
-        if members.len() < 2 {
-            return Err(Failure::usage(format!(
-                "group {group} has {} pods whose sidecars run in namespace {}; a test needs two",
-                members.len(),
-                to.namespace
-            )));
-        }
-        let mut pairs = Vec::new();
-        for from in &members {
-            for other in members.iter().filter(|other| other.pod != from.pod) {
-                pairs.push((from, other, protected::flow(&policy, from, other)));
-            }
-        }
-        if pairs.iter().all(|(_, _, flow)| flow.is_none()) {
-            let names: Vec<&str> = members.iter().map(|it| it.pod.as_str()).collect();
-            return Err(Failure::usage(format!(
-                "group {group} protects nothing between any two of {}, so there is nothing to test; `kubectl getvpn encrypt-status POD` shows the rules",
-                names.join(", ")
-            )));
-        }
-        let mut before = BTreeMap::new();
-        for Participant { pod, .. } in &members {
-            before.insert(pod.clone(), member::state(to, pod).await?);
-        }
-        let mut probes = Vec::new();
-        for (from, other, flow) in pairs {
-            probes.push(probe(to, from, other, flow).await);
-        }
-        let mut differences = Vec::new();
-        for (pod, before) in &before {
-            let after = member::state(to, pod).await?;
-            differences.push(difference(pod, before, &after));
-        }
-        let whole_test = passed(&probes);
-        if self.output.is_whole() {
-            let all = json!({"passed": whole_test, "probes": probes, "members": differences});
-            say_text!("{}", whole(self.output, &all));
-        } else {
-            say!("{}", render(self.output, &values(&probes), PROBES));
-            let table = render(self.output, &values(&differences), DIFFERENCES);
-            say!("All traffic of these members meanwhile\n{table}");
-            let count = |answer| probes.iter().filter(|it| it.answered == answer).count();
-            let (answered, silent) = (count(Some(true)), count(Some(false)));
-            say!(
-                "{answered} of {} got an encrypted answer; packets of theirs unencrypted: {}",
-                answered + silent,
-                in_clear(&probes)
-            );
-        }
-        Ok(verdict(whole_test))
-    }
-
     pub(super) async fn diagnose(&self) -> Result<ExitCode, Failure> {
-        let facts = self.facts().await?;
+        let facts = self.facts_of_groups().await?;
         let findings = judged(&facts);
         let tables = self.output.is_table();
         if tables && findings.is_empty() {
@@ -139,11 +51,12 @@ impl Session {
             );
         } else if tables {
             for (namespace, finding) in &findings {
-                let place = if self.connection.all_namespaces {
-                    format!(" in namespace {namespace}")
-                } else {
-                    String::new()
-                };
+                let place =
+                    if self.connection.all_namespaces || *namespace != self.connection.namespace {
+                        format!(" in namespace {namespace}")
+                    } else {
+                        String::new()
+                    };
                 say!(
                     "{:?}  {}{place}  {}\n  {}\n  what to do: {}",
                     finding.severity,
@@ -157,6 +70,34 @@ impl Session {
             say_text!("{}", render(self.output, &rows(&findings), FINDINGS));
         }
         Ok(verdict(findings.is_empty()))
+    }
+
+    /// Adds the namespaces of the groups that this one joins, and those that join its own groups.
+    async fn facts_of_groups(&self) -> Result<ByNamespace, ClusterError> {
+        let mut all = self.facts().await?;
+        let objects = all.values().flat_map(|facts| &facts.resources);
+        let linked = objects.flat_map(|it| {
+            items(&it["status"]["namespaces"]).chain([&it["spec"]["groupRef"]["namespace"]])
+        });
+        let missing = linked
+            .filter_map(Value::as_str)
+            .filter(|it| !all.contains_key(*it));
+        for namespace in distinct(missing.map(str::to_owned)) {
+            let there = Self {
+                connection: self.connection.within(&namespace),
+                output: self.output,
+            };
+            match there.facts().await {
+                Err(error) if error.is_forbidden() => {
+                    runtime::complain!("note: namespace {namespace} is left out: {error}");
+                }
+                facts => all.extend(facts?),
+            }
+        }
+        let members = all.values_mut().flat_map(|facts| &mut facts.members);
+        addresses::name_offenders(&self.connection, members.map(|(_, state)| state)).await;
+        oversight::add_labelled(&self.connection, &mut all).await;
+        Ok(all)
     }
 
     /// Everything that can be judged, by namespace.
@@ -311,6 +252,6 @@ fn rows(findings: &[(&str, Finding)]) -> Vec<Value> {
     rows.collect()
 }
 
-fn values(objects: &[impl Serialize]) -> Vec<Value> {
+pub(super) fn values(objects: &[impl Serialize]) -> Vec<Value> {
     objects.iter().map(|it| json!(it)).collect()
 }

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::Session;
 use crate::cluster::diagnosis::{Facts, diagnose};
 use crate::cluster::table::{self, Column, items, page, render, whole};
-use crate::cluster::{member, reference, resources};
+use crate::cluster::{addresses, member, reference, resources};
 use crate::command::Failure;
 
 const MEMBER_KEYS: &[Column] = &[
@@ -25,6 +25,7 @@ const OFFENDERS: &[Column] = &[
     Column::new("REASON", "/reason"),
     Column::new("PACKETS", "/packets"),
     Column::new("LAST-SEEN-S", "/lastSeenSeconds"),
+    Column::new("NAME", "/sourceName"),
 ];
 /// Columns of the merged access list of a member.
 const ACCESS_LIST: &[Column] = &[
@@ -68,7 +69,7 @@ impl Session {
             text("/status/keys/lastRekeyAcknowledged"),
             text("/status/keys/nextRekeyTime")
         );
-        let lines = [
+        let mut lines = vec![
             ("Name", name),
             ("Ready", text("/ready")),
             ("Rekey", text("/spec/rekey/transport")),
@@ -76,6 +77,10 @@ impl Session {
             ("Keys", keys),
             ("Signing key", text("/status/signingKey/fingerprint")),
         ];
+        if object["status"]["namespaces"].is_array() {
+            let names = items(&object["status"]["namespaces"]).map(table::text);
+            lines.push(("Namespaces", Vec::from_iter(names).join(", ")));
+        }
         say!("{}", page("Group", &lines));
         say!(
             "Key servers\n{}",
@@ -108,7 +113,8 @@ impl Session {
 
     pub(super) async fn encrypt_status(&self, pod: &str) -> Result<ExitCode, Failure> {
         let pod = reference::pod(&self.connection, pod).await?;
-        let state = member::state(&self.connection, &pod).await?;
+        let mut state = member::state(&self.connection, &pod).await?;
+        addresses::name_offenders(&self.connection, [&mut state]).await;
         if self.output.is_whole() {
             say_text!("{}", whole(self.output, &state));
             return Ok(ExitCode::SUCCESS);
@@ -199,7 +205,7 @@ mod tests {
     #[test]
     fn those_whose_packets_were_dropped_are_a_table_and_nobody_is_none() {
         let group = json!({"lastOffenders": [
-            {"source": "10.1.0.3", "senderID": 12, "reason": "too_old", "packets": 4, "lastSeenSeconds": 30},
+            {"source": "10.1.0.3", "sourceName": "web", "senderID": 12, "reason": "too_old", "packets": 4, "lastSeenSeconds": 30},
             {"source": "10.1.0.9", "senderID": null, "reason": "clear", "packets": 1, "lastSeenSeconds": 2},
         ]});
         let table = render(
@@ -213,8 +219,8 @@ mod tests {
             .map(|row| row.split_whitespace().collect())
             .collect();
         let expected = [
-            ["10.1.0.3", "12", "too_old", "4", "30"],
-            ["10.1.0.9", "-", "clear", "1", "2"],
+            ["10.1.0.3", "12", "too_old", "4", "30", "web"],
+            ["10.1.0.9", "-", "clear", "1", "2", "-"],
         ];
         assert_eq!(rows, expected);
         for nobody in [json!({"lastOffenders": []}), json!({})] {

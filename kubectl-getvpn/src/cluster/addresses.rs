@@ -1,0 +1,100 @@
+//! Finds the pods, nodes and Service endpoints behind addresses.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+use operator_core::group_member::pods::has_ended;
+use operator_core::node_context::node_sources;
+use operator_core::services::{ALL_NETWORKS, Candidate, Place, candidates};
+use serde_json::{Value, json};
+
+use super::connection::Connection;
+use super::error::{ClusterError, is_forbidden};
+
+/// Returns `NAMESPACE/NAME`.
+pub fn full_name(object: &impl ResourceExt) -> String {
+    format!(
+        "{}/{}",
+        object.namespace().unwrap_or_default(),
+        object.name_any()
+    )
+}
+
+/// Returns the pod with this primary address. For a user who may not list all pods, it searches only the connection's namespace.
+pub async fn pod_at(connection: &Connection, address: IpAddr) -> Result<Option<Pod>, ClusterError> {
+    let selector =
+        ListParams::default().fields(&format!("status.podIP={address},spec.hostNetwork=false"));
+    let pods = match connection
+        .everywhere()
+        .listed::<Pod>()
+        .list(&selector)
+        .await
+    {
+        Err(error) if is_forbidden(&error) => connection.named().list(&selector).await,
+        result => result,
+    };
+    let pods = pods.map_err(ClusterError::api(format!("find the pod at {address}")))?;
+    Ok(pods.into_iter().find(|pod| !has_ended(pod)))
+}
+
+/// Returns the pod or node that has an address, as far as the user may find out.
+async fn owner(connection: &Connection, address: IpAddr) -> Option<String> {
+    if let Some(pod) = pod_at(connection, address).await.ok()? {
+        return Some(format!("pod {}", full_name(&pod)));
+    }
+    let nodes = Api::<Node>::all(connection.client.clone());
+    let nodes = nodes.list(&ListParams::default()).await.ok()?;
+    let node = nodes
+        .iter()
+        .find(|it| node_sources(it, &|_| false).contains(&address))?;
+    Some(format!("node {}", node.name_any()))
+}
+
+/// Adds `sourceName` to the senders of dropped packets in the states of members.
+pub async fn name_offenders(connection: &Connection, states: impl IntoIterator<Item = &mut Value>) {
+    fn list<'a>(
+        object: &'a mut Value,
+        field: &str,
+    ) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+        object
+            .get_mut(field)
+            .and_then(Value::as_array_mut)
+            .into_iter()
+            .flatten()
+    }
+    let mut known: BTreeMap<IpAddr, Option<String>> = BTreeMap::new();
+    let groups = states.into_iter().flat_map(|it| list(it, "groups"));
+    for offender in groups.flat_map(|it| list(it, "lastOffenders")) {
+        let Some(address) = offender["source"].as_str().and_then(|it| it.parse().ok()) else {
+            continue;
+        };
+        let name = match known.remove(&address) {
+            Some(name) => name,
+            None => owner(connection, address).await,
+        };
+        offender["sourceName"] = json!(name);
+        known.insert(address, name);
+    }
+}
+
+/// Returns the Services that have a cluster IP, with their endpoints.
+pub async fn services(connection: &Connection) -> Result<Vec<Candidate>, ClusterError> {
+    let here = connection.here();
+    let services: Vec<Service> = here.list(None, "list Services").await?;
+    let slices: Vec<EndpointSlice> = here.list(None, "list EndpointSlices").await?;
+    let (services, slices) = (Vec::from_iter(&services), Vec::from_iter(&slices));
+    Ok(candidates(&services, &slices, &[], &[], &ALL_NETWORKS))
+}
+
+/// Returns the node of a pod, which determines the endpoints that it uses.
+pub fn place(pod: &Pod) -> Place {
+    let node = pod.spec.as_ref().and_then(|it| it.node_name.clone());
+    Place {
+        node: node.unwrap_or_default(),
+        ..Place::default()
+    }
+}

@@ -1,0 +1,100 @@
+//! Explains a packet between two ends whose groups are known.
+
+use crds::policy::{Action, Direction, GroupPolicy};
+use crds::v1alpha1::GroupMember;
+use operator_core::conditions::find;
+use operator_core::explain::rules_in_order;
+use operator_core::services::ALL_NETWORKS;
+use operator_core::sharing::GroupKey;
+
+use super::{Fit, Question, verdict};
+
+/// A pod, or any other host.
+#[derive(Clone)]
+pub(crate) struct End {
+    pub(crate) name: String,
+    /// Empty unless it is a member pod.
+    pub(crate) groups: Vec<(GroupMember, GroupPolicy)>,
+}
+
+impl End {
+    fn is_in(&self, group: GroupKey<'_>) -> bool {
+        self.groups
+            .iter()
+            .any(|(member, _)| GroupKey::of_member(member) == group)
+    }
+
+    /// Returns its groups with each rule between members decided for `peer`: the rule either matches all addresses or is removed.
+    fn towards(&self, peer: &Self) -> Vec<(GroupMember, GroupPolicy)> {
+        let mut groups = self.groups.clone();
+        for (member, policy) in &mut groups {
+            let is_shared = peer.is_in(GroupKey::of_member(member));
+            for association in &mut policy.security_associations {
+                association
+                    .rules
+                    .retain(|it| is_shared || !it.is_between_members());
+                for rule in association
+                    .rules
+                    .iter_mut()
+                    .filter(|it| it.is_between_members())
+                {
+                    let any = ALL_NETWORKS[usize::from(rule.source.addr().is_ipv6())];
+                    (rule.source, rule.destination) = (any, any);
+                }
+            }
+        }
+        groups
+    }
+
+    /// Returns the reasons why the packet may not arrive that lie with this end.
+    fn warnings(&self, peer: &Self, question: &Question) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (member, policy) in &self.towards(peer) {
+            let group = GroupKey::of_member(member);
+            let mut rules = rules_in_order(policy).into_iter().map(|(_, rule)| rule);
+            let first = rules.find(|rule| question.fits(rule) == Fit::Yes);
+            if first.is_none_or(|it| it.action == Action::Deny)
+                || policy.direction != Direction::Both
+            {
+                continue;
+            }
+            if !peer.is_in(group) {
+                warnings.push(format!(
+                    "Group {group} of {} requires encryption, and {} is not one of its pods: the packet is lost unless a gateway, a preset or a bypass covers it",
+                    self.name, peer.name
+                ));
+            }
+            let ready = member
+                .status
+                .as_ref()
+                .and_then(|it| find(&it.conditions, "Ready"));
+            if let Some(ready) = ready.filter(|it| serde_json::json!(it.status) == "False") {
+                warnings.push(format!(
+                    "The GroupMember of {} is not ready: {}",
+                    self.name, ready.message
+                ));
+            }
+        }
+        warnings
+    }
+}
+
+/// Describes what happens to a packet from `sender` to `receiver`.
+pub(crate) fn between(sender: &End, receiver: &End, question: &Question) -> String {
+    let groups = sender.towards(receiver);
+    let (members, policies): (Vec<_>, Vec<_>) = groups
+        .iter()
+        .map(|(member, policy)| (member, policy))
+        .unzip();
+    let mut sentences = vec![if groups.is_empty() {
+        format!(
+            "{} is not a member pod, so it goes unencrypted",
+            sender.name
+        )
+    } else {
+        verdict(&policies, &members, question)
+    }];
+    sentences.extend(sender.warnings(receiver, question));
+    sentences.extend(receiver.warnings(sender, question));
+    sentences.join(". ")
+}
