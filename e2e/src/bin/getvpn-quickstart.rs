@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use e2e::cluster::Cluster;
-use e2e::cluster::quickstart::{NAMESPACE, Quickstart};
+use e2e::cluster::quickstart::{Quickstart, SHOP};
 use testbed::progress::Progress;
 
 fn main() -> ExitCode {
@@ -17,20 +17,17 @@ fn main() -> ExitCode {
 
 fn run() -> Result<bool> {
     let cluster = Cluster::running()?;
-    let report = Quickstart::prepare(&cluster)?.run(&mut Progress::visible())?;
-    println!(
-        "\nfrom apply to the first encrypted packet: {:.1} s\non the bridges of the nodes, between the members: {} packets of ESP, {} unencrypted\n",
-        report.to_first_encrypted.as_secs_f64(),
-        report.seen.esp,
-        report.seen.clear
-    );
-    for example in &report.seen.examples {
+    let plugin = e2e::program::directory(None)?.join("kubectl-getvpn");
+    let report = Quickstart::prepare(&cluster, SHOP)?.protect(&plugin, &mut Progress::visible())?;
+    println!("\npackets between its pods   encrypted   unencrypted");
+    for (when, seen) in [("before", &report.before), ("after", &report.after)] {
+        println!("{when:<24} {:>11} {:>13}", seen.esp, seen.clear);
+    }
+    for example in &report.after.examples {
         println!("unencrypted: {example}");
     }
-    let resources = "getvpngroups,securityassociations,groupmembers,pods";
-    print!("{}", cluster.kubectl(&["-n", NAMESPACE, "get", resources])?);
     println!(
-        "\nIt keeps running. Look around:\n\n  eval \"$(cargo xtask cluster env)\"\n  kubectl -n {NAMESPACE} describe getvpngroup quickstart\n  kubectl getvpn status quickstart -n {NAMESPACE}\n  kubectl -n {NAMESPACE} logs deploy/client -c client -f\n\nDelete it with `kubectl delete namespace {NAMESPACE}`; end the cluster with `cargo xtask cluster down`."
+        "\nIt keeps running. Look around:\n\n  eval \"$(cargo xtask cluster env)\"\n  kubectl getvpn status -n shop\n  kubectl getvpn connectivity-test -n shop\n  kubectl -n front logs deployment/web -f\n\n`cargo xtask cluster down` removes the cluster."
     );
-    Ok(report.seen.clear == 0)
+    Ok(report.after.clear == 0)
 }

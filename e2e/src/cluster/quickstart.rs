@@ -1,39 +1,70 @@
-//! The quickstart as users apply it, watched: `cargo xtask cluster quickstart` and a test run it.
+//! Runs the examples as users do, and captures their traffic. `cargo xtask cluster quickstart` and the tests use it.
 
 use std::path::Path;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, ensure};
 use testbed::progress::Progress;
 
-use super::{Cluster, ClusterWatch, NODES, Seen, TOOLS, ip};
+use super::{Cluster, ClusterWatch, NODES, SYSTEM, Seen, TOOLS, ip};
 
-/// Namespace of the example.
-pub const NAMESPACE: &str = "getvpn-quickstart";
-/// Pods of the example that are members.
-const MEMBERS: usize = 3;
-/// Answers of the servers that are waited for after everything is known.
-const ANSWERS: usize = 10;
+const TIMEOUT: Duration = Duration::from_secs(400);
+/// A capture lasts until the client has received this many responses.
+const RESPONSES: usize = 5;
 
-/// A quickstart that runs.
+/// An application in `examples/kubernetes`.
+pub struct Example {
+    directory: &'static str,
+    /// The namespace, kind and name of each workload. The first one logs the names of the second one's pods that respond.
+    workloads: &'static [[&'static str; 3]],
+}
+
+/// The unencrypted application of the tutorial.
+pub const SHOP: Example = Example {
+    directory: "shop",
+    workloads: &[
+        ["front", "deployment", "web"],
+        ["shop", "deployment", "api"],
+        ["data", "statefulset", "db"],
+    ],
+};
+
+/// An application that comes with its own group.
+pub const WITH_GROUP: Example = Example {
+    directory: "quickstart",
+    workloads: &[
+        ["getvpn-quickstart", "deployment", "client"],
+        ["getvpn-quickstart", "deployment", "server"],
+    ],
+};
+
+/// An example on a cluster.
 pub struct Quickstart<'a> {
     cluster: &'a Cluster,
+    workloads: &'static [[&'static str; 3]],
     overlay: tempfile::TempDir,
 }
 
+/// The packets between the application's pods before and after `protect`.
 #[derive(Debug)]
 pub struct Report {
-    /// From `kubectl apply` to the first encrypted packet on a bridge.
-    pub to_first_encrypted: Duration,
-    /// Packets between the members since all their addresses were known.
-    pub seen: Seen,
+    pub before: Seen,
+    pub after: Seen,
 }
 
 impl<'a> Quickstart<'a> {
     /// The example with the one change that this cluster needs: it cannot pull images.
-    pub fn prepare(cluster: &'a Cluster) -> Result<Self> {
-        let example =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/kubernetes/quickstart");
+    pub fn prepare(
+        cluster: &'a Cluster,
+        Example {
+            directory,
+            workloads,
+        }: Example,
+    ) -> Result<Self> {
+        let example = Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("../examples/kubernetes")
+            .join(directory);
         let directory = tempfile::tempdir()?;
         let base = directory.path().join("base");
         std::fs::create_dir(&base)?;
@@ -50,66 +81,84 @@ impl<'a> Quickstart<'a> {
         std::fs::write(directory.path().join("kustomization.yaml"), text)?;
         Ok(Self {
             cluster,
+            workloads,
             overlay: directory,
         })
     }
 
-    /// Applies it and watches its traffic until the servers answered.
-    /// Fails when anything does not come up in time, or the group's status does not say what runs.
-    pub fn run(&self, progress: &mut Progress) -> Result<Report> {
-        let cluster = self.cluster;
-        let watch = ClusterWatch::start(cluster, &*NODES)?;
-        let applied = Instant::now();
-        progress.begin("apply the group and two applications");
-        let overlay = self.overlay.path().display().to_string();
-        cluster.kubectl(&["apply", "-k", &overlay])?;
+    /// Applies the example, and encrypts its namespaces with the plugin at `plugin`.
+    pub fn protect(&self, plugin: &Path, progress: &mut Progress) -> Result<Report> {
+        progress.begin("start an application in three namespaces, and capture its traffic");
+        self.apply()?;
+        let before = self.capture()?;
         progress.done("");
 
-        progress.begin("key servers, members and applications are ready");
-        for deployment in ["deployment/server", "deployment/client"] {
-            cluster.rolled_out(NAMESPACE, deployment, Duration::from_secs(400))?;
-        }
-        let label = "app.kubernetes.io/part-of=quickstart";
-        let pods = cluster.items(&["-n", NAMESPACE, "pods", "-l", label])?;
-        if pods.len() != MEMBERS {
-            bail!("{} pods of the quickstart instead of {MEMBERS}", pods.len());
-        }
-        let addresses: Vec<_> = pods.iter().map(ip).collect::<Result<_>>()?;
-        watch.protect(addresses);
-        self.summaries()?;
-        progress.done(&format!("{:.1} s", applied.elapsed().as_secs_f64()));
+        let mut arguments = vec!["protect", "namespace"];
+        arguments.extend(self.workloads.iter().map(|[namespace, ..]| namespace));
+        progress.begin(&format!("kubectl getvpn {}", arguments.join(" ")));
+        let (started, kubeconfig) = (Instant::now(), self.cluster.place.kubeconfig());
+        processes::run(
+            Command::new(plugin)
+                .env("KUBECONFIG", kubeconfig)
+                .args(arguments),
+        )?;
+        progress.done(&format!("{:.1} s", started.elapsed().as_secs_f64()));
 
-        progress.begin(&format!("{ANSWERS} answers through the Service"));
-        let answers = || -> Result<usize> {
-            let log =
-                cluster.kubectl(&["-n", NAMESPACE, "logs", "deploy/client", "-c", "client"])?;
-            let answers = log.lines().filter(|line| line.starts_with("server-"));
-            Ok(answers.count())
-        };
-        // The first server answers while the second one starts: those packets were not counted.
-        let before = answers()?;
-        Cluster::wait_for("answers", Duration::from_secs(240), || {
-            Ok((answers()? >= before + ANSWERS).then_some(()))
+        progress.begin("capture its traffic again");
+        let after = self.capture()?;
+        Cluster::wait_for("the group's status", TIMEOUT, || {
+            let status = &self
+                .cluster
+                .json(&["-n", SYSTEM, "getvpngroup", "cluster"])?["status"];
+            let summaries = ["keyServers", "members"].map(|it| &status[it]["summary"]);
+            ensure!(summaries == ["3/3", "4/4"], "{summaries:?}");
+            Ok(Some(()))
         })?;
         progress.done("");
-        let first = watch
-            .first_esp()
-            .context("no ESP packet was seen on a bridge")?;
-        Ok(Report {
-            to_first_encrypted: first.duration_since(applied),
-            seen: watch.finish()?,
-        })
+        Ok(Report { before, after })
     }
 
-    /// Waits until the group's status counts every key server and member.
-    fn summaries(&self) -> Result<()> {
-        let limit = Duration::from_secs(240);
-        Cluster::wait_for("3/3 key servers and members", limit, || {
-            let group = ["-n", NAMESPACE, "getvpngroup", "quickstart"];
-            let status = &self.cluster.json(&group)?["status"];
-            let is_whole = |part: &str| status[part]["summary"] == "3/3";
-            Ok((is_whole("keyServers") && is_whole("members")).then_some(()))
-        })
+    /// Applies the example, and waits for its pods.
+    pub fn apply(&self) -> Result<()> {
+        let overlay = self.overlay.path().display().to_string();
+        self.cluster.kubectl(&["apply", "-k", &overlay])?;
+        for [namespace, kind, name] in self.workloads {
+            self.cluster
+                .rolled_out(namespace, &format!("{kind}/{name}"), TIMEOUT)?;
+        }
+        Ok(())
+    }
+
+    /// Counts the packets between the example's pods while its client receives some responses.
+    pub fn capture(&self) -> Result<Seen> {
+        let cluster = self.cluster;
+        let watch = ClusterWatch::start(cluster, &*NODES)?;
+        for [namespace, _, name] in self.workloads {
+            let label = format!("app.kubernetes.io/name={name}");
+            for pod in cluster.items(&["-n", namespace, "pods", "-l", &label])? {
+                watch.protect([ip(&pod)?]);
+            }
+        }
+        let [[namespace, kind, client], [.., server]] = self
+            .workloads
+            .first_chunk()
+            .context("no client and server")?;
+        let responses = || -> Result<usize> {
+            let log = cluster.kubectl(&[
+                "-n",
+                namespace,
+                "logs",
+                &format!("{kind}/{client}"),
+                "-c",
+                client,
+            ])?;
+            Ok(log.lines().filter(|line| line.starts_with(server)).count())
+        };
+        let before = responses()?;
+        Cluster::wait_for("responses", TIMEOUT, || {
+            Ok((responses()? >= before + RESPONSES).then_some(()))
+        })?;
+        watch.finish()
     }
 
     /// Deletes what was applied, and waits until it is gone.

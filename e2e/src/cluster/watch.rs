@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use runtime::lock;
@@ -35,7 +34,6 @@ struct Judge {
     /// A port that nobody may use unencrypted.
     port: Option<u16>,
     seen: Seen,
-    first_esp: Option<Instant>,
 }
 
 /// A capture under way.
@@ -73,11 +71,6 @@ impl ClusterWatch {
         lock(&self.judge).port = Some(port);
     }
 
-    /// When the first ESP packet was seen.
-    pub fn first_esp(&self) -> Option<Instant> {
-        lock(&self.judge).first_esp
-    }
-
     /// What was seen until now.
     pub fn so_far(&self) -> Seen {
         lock(&self.judge).seen.clone()
@@ -104,9 +97,6 @@ impl Judge {
         let udp_ports = ports.filter(|_| packet.protocol == protocol::UDP);
         let has_udp_port = |port| udp_ports.is_some_and(|(from, to)| from == port || to == port);
         let esp = packet.protocol == protocol::ESP || has_udp_port(ENCAPSULATED);
-        if esp {
-            self.first_esp.get_or_insert_with(Instant::now);
-        }
         let among = self.members.contains(&source) && self.members.contains(&destination);
         if !among && ports.is_none_or(|(_, to)| self.port != Some(to)) {
             return;

@@ -32,13 +32,17 @@ impl<'a> Plugin<'a> {
         Self { space, kubeconfig }
     }
 
-    /// Exit code, standard output and standard error.
-    pub(crate) fn run(&self, arguments: &[&str], input: Option<&str>) -> (i32, String, String) {
+    pub(crate) fn program() -> PathBuf {
         let directory = std::env::var_os("GETVPN_BIN_DIR").map_or_else(
             || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../target/debug"),
             PathBuf::from,
         );
-        let mut command = Command::new(directory.join("kubectl-getvpn"));
+        directory.join("kubectl-getvpn")
+    }
+
+    /// Exit code, standard output and standard error.
+    pub(crate) fn run(&self, arguments: &[&str], input: Option<&str>) -> (i32, String, String) {
+        let mut command = Command::new(Self::program());
         command
             .env("KUBECONFIG", &self.kubeconfig)
             .args(["--namespace", &self.space.name])

@@ -1,38 +1,24 @@
 //! The quickstart as users apply it.
 
-use e2e::cluster::Cluster;
-use e2e::cluster::quickstart::{NAMESPACE, Quickstart};
+use e2e::cluster::quickstart::{Quickstart, Report, SHOP};
+use e2e::cluster::{Cluster, SYSTEM, delete_default_group};
 use testbed::progress::Progress;
+
+use crate::command_line::Plugin;
 
 #[test]
 #[ignore = "needs a cluster"]
-fn two_applications_talk_encrypted_after_one_command_and_nothing_leaves_in_clear() {
+fn one_command_encrypts_three_namespaces_with_the_default_group() {
     let cluster = Cluster::running().expect("a cluster");
-    let quickstart = Quickstart::prepare(&cluster).expect("prepared");
-    let outcome = quickstart.run(&mut Progress::silent());
-    if outcome.is_err() {
-        // What is left of it would disturb the tests that follow.
-        let _ = quickstart.delete();
-    }
-    let report = outcome.expect("the quickstart runs");
-    println!(
-        "from apply to the first encrypted packet: {:.1} s; {} ESP packets, {} unencrypted",
-        report.to_first_encrypted.as_secs_f64(),
-        report.seen.esp,
-        report.seen.clear
-    );
-    assert!(report.seen.esp > 20, "{report:?}");
-    assert_eq!(report.seen.clear, 0, "{report:?}");
+    let quickstart = Quickstart::prepare(&cluster, SHOP).expect("prepared");
+    let outcome = quickstart.protect(&Plugin::program(), &mut Progress::silent());
     quickstart.delete().expect("deleted");
-    let left = cluster
-        .kubectl(&["get", "namespaces", "-o", "name"])
-        .expect("namespaces");
-    assert!(!left.contains(NAMESPACE), "{left}");
-    let authorities = cluster
-        .kubectl(&["-n", "getvpn-system", "get", "secrets", "-o", "name"])
-        .expect("secrets");
-    assert!(
-        !authorities.contains(NAMESPACE),
-        "the group's authorities stay: {authorities}"
-    );
+    delete_default_group(&cluster).expect("deleted");
+    let Report { before, after } = outcome.expect("the quickstart runs");
+    assert!(before.esp == 0 && before.clear > 20, "{before:?}");
+    assert!(after.esp > 20 && after.clear == 0, "{after:?}");
+    let secrets = cluster
+        .kubectl(&["-n", SYSTEM, "get", "secrets", "-o", "name"])
+        .expect("listed");
+    assert!(!secrets.contains(SYSTEM), "the group's CAs stay: {secrets}");
 }

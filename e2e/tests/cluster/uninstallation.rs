@@ -5,13 +5,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use e2e::cluster::quickstart::Quickstart;
+use e2e::cluster::quickstart::{Quickstart, WITH_GROUP};
 use e2e::cluster::{
     Cluster, ClusterWatch, Namespace, PodNetwork, SYSTEM, TOOLS, earlier_tests_are_gone, group,
     member_pod,
 };
 use e2e::traffic::{Plan, Traffic};
-use testbed::progress::Progress;
 
 use crate::NODES;
 use crate::disruption::process;
@@ -243,12 +242,10 @@ fn kustomize(cluster: &Cluster, space: &Namespace<'_>) {
     cluster
         .rolled_out(SYSTEM, "deployment/getvpn-operator", LIMIT)
         .expect("the operator runs");
-    let quickstart = Quickstart::prepare(cluster).expect("prepared");
-    let report = quickstart
-        .run(&mut Progress::silent())
-        .expect("the quickstart runs");
-    println!("with Kustomize: {report:?}");
-    assert!(report.seen.esp > 20 && report.seen.clear == 0, "{report:?}");
+    let quickstart = Quickstart::prepare(cluster, WITH_GROUP).expect("prepared");
+    quickstart.apply().expect("the example runs");
+    let seen = quickstart.capture().expect("a capture");
+    assert!(seen.esp > 20 && seen.clear == 0, "{seen:?}");
     let difference = cluster
         .kubectl(&["diff", "--server-side", "-k", &base])
         .expect("no difference");

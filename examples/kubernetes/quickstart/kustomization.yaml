@@ -1,4 +1,4 @@
-# A group of its own, and two applications that talk through it: see docs/tutorial/first-group.md.
+# A group of its own, and two applications that talk through it. examples/gitops deploys it.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: getvpn-quickstart
