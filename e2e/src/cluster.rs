@@ -76,6 +76,11 @@ impl Cluster {
         )
     }
 
+    /// Runs asynchronous requests to the API server.
+    pub(crate) fn with_client<T>(&self, requests: impl AsyncFnOnce(&kube::Client) -> T) -> T {
+        self.api.runtime.block_on(requests(&self.api.client))
+    }
+
     /// Runs kubectl; what it wrote.
     pub fn kubectl(&self, arguments: &[&str]) -> Result<String> {
         retry(|| {

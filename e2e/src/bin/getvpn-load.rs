@@ -17,7 +17,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use e2e::load::credentials::{self, Method};
 use e2e::load::registrations::Foreign;
 use e2e::load::servers::Terms;
-use e2e::load::{growth, registrations, rekey};
+use e2e::load::{feed, growth, registrations, rekey};
 use e2e::program;
 use gikev2::exchange::proposal::KeyExchangeChoice;
 use runtime::shutdown::Shutdown;
@@ -72,6 +72,11 @@ enum Command {
         #[arg(long)]
         cluster: bool,
     },
+    /// Measure what changing pods cost the operator and the members of a large group. Needs root and a cluster
+    #[command(
+        after_help = "Run `cargo xtask cluster install --profile release` first, and `cargo xtask cluster down` afterwards."
+    )]
+    Feed(feed::Plan),
 }
 
 #[derive(Args)]
@@ -196,6 +201,13 @@ async fn interruptible(command: &Command) -> Result<bool> {
 
 async fn run(command: &Command) -> Result<bool> {
     match command {
+        &Command::Feed(plan) => {
+            print!(
+                "{}",
+                tokio::task::spawn_blocking(move || feed::run(plan)).await??
+            );
+            Ok(true)
+        }
         Command::Growth { programs, cluster } => {
             let show = |line: &str| println!("{line}");
             if *cluster {

@@ -43,8 +43,8 @@ const KINDS: [(&str, &str, &str); 20] = [
 ];
 
 pub(super) struct ApiClient {
-    client: Client,
-    runtime: Runtime,
+    pub(super) client: Client,
+    pub(super) runtime: Runtime,
 }
 
 impl ApiClient {

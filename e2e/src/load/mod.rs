@@ -8,6 +8,7 @@
 //! processors with the key servers: a rate measured this way holds for both ends together.
 
 pub mod credentials;
+pub mod feed;
 pub mod figures;
 pub mod fleet;
 pub mod growth;

@@ -9,7 +9,6 @@ use crds::pod as place;
 use super::Sandbox;
 use super::members::Members;
 use super::networks::{self, Network};
-use crate::pod::Trust;
 use crate::pod::operator::Operator;
 
 /// Least time from one request to the next.
@@ -20,7 +19,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 /// Follows the operator for as long as members may start. While it is away, all stays as it is.
 pub(super) fn follow(members: &Members) -> std::io::Result<()> {
     let executor = crate::executor()?;
-    let operator = Operator::new(Path::new(place::ENROLMENT_DIRECTORY), 0, Trust::default());
+    let operator = Operator::for_agent(Path::new(place::ENROLMENT_DIRECTORY));
     let wait = Duration::from_secs(CHANGES_WAIT_SECONDS);
     let mut said = Vec::new();
     while !members.is_closed() {

@@ -14,7 +14,6 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 
-use crate::pod::Trust;
 use crate::pod::feed::reconnect;
 use crate::pod::operator::Operator;
 
@@ -122,8 +121,7 @@ impl Group {
         let (streams, mut tasks) = (Arc::<Mutex<Streams>>::default(), JoinSet::new());
         let shared = Arc::clone(&streams);
         tasks.spawn(async move {
-            let operator =
-                Operator::new(Path::new(place::ENROLMENT_DIRECTORY), 0, Trust::default());
+            let operator = Operator::for_agent(Path::new(place::ENROLMENT_DIRECTORY));
             reconnect(&name, || follow(&operator, &name, &shared)).await;
         });
         let shared = Arc::clone(&streams);

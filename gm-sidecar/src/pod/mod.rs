@@ -6,7 +6,7 @@
 
 mod enrolment;
 pub(crate) mod feed;
-pub(crate) mod operator;
+pub mod operator;
 pub mod probe;
 #[cfg(test)]
 mod stand_in;

@@ -43,7 +43,7 @@ const LEADER_ATTEMPTS: usize = 12;
 
 /// The endpoint. Its files are read for every request: the kubelet renews the token, the operator its authority.
 #[derive(Clone)]
-pub(crate) struct Operator {
+pub struct Operator {
     directory: PathBuf,
     mark: u32,
     trust: Arc<Mutex<Trust>>,
@@ -55,7 +55,7 @@ pub(crate) struct Operator {
 
 /// Why there is no answer.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unanswered {
+pub enum Unanswered {
     /// Not now; trying again may help.
     #[error("the operator does not answer: {0}")]
     Unreachable(String),
@@ -71,7 +71,7 @@ fn failed(cause: impl ToString) -> Unanswered {
 }
 
 impl Operator {
-    pub(crate) fn new(directory: &Path, mark: u32, trust: Trust) -> Self {
+    pub(super) fn new(directory: &Path, mark: u32, trust: Trust) -> Self {
         Self {
             directory: directory.to_owned(),
             mark,
@@ -81,8 +81,13 @@ impl Operator {
         }
     }
 
+    /// Returns the client of a node agent, which trusts the files in `directory`.
+    pub fn for_agent(directory: &Path) -> Self {
+        Self::new(directory, 0, Trust::default())
+    }
+
     /// Asks with the token of a node's agent, for a pod of that node.
-    pub(super) fn on_node(self, on_node: Option<OnNode>) -> Self {
+    pub fn on_node(self, on_node: Option<OnNode>) -> Self {
         Self { on_node, ..self }
     }
 
@@ -99,7 +104,7 @@ impl Operator {
 
     /// Posts `body`; nothing when the answer is that there is nothing new. `wait` is how long the operator was asked to
     /// wait.
-    pub(crate) async fn post<A: DeserializeOwned>(
+    pub async fn post<A: DeserializeOwned>(
         &self,
         path: &str,
         body: &impl Serialize,
@@ -131,7 +136,7 @@ impl Operator {
     }
 
     /// Opens the feed of a group.
-    pub(crate) async fn subscribe(&self, group: &str) -> Result<TokioIo<Upgraded>, Unanswered> {
+    pub async fn subscribe(&self, group: &str) -> Result<TokioIo<Upgraded>, Unanswered> {
         let subscribe = async {
             for _ in 0..LEADER_ATTEMPTS {
                 let request = Request::builder()

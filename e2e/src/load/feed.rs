@@ -1,0 +1,229 @@
+//! Measures the feed of a large group on the running cluster.
+//!
+//! The API server, the operator and a few members are real. The other pods are objects on nodes without a kubelet, and simulated
+//! agents subscribe for them. They do not register with the key servers.
+
+mod agent;
+mod objects;
+
+use std::collections::HashMap;
+use std::fmt::Write as _;
+use std::io::{BufRead, BufReader};
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use futures::future::try_join_all;
+use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
+use runtime::lock;
+use testbed::namespace::inside;
+
+use super::process::Usage;
+use crate::cluster::{Cluster, NODES, PodNetwork, SYSTEM, member_pod, pod_process};
+use objects::{PODS_PER_NAMESPACE, Population};
+
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// The namespace of the real members.
+const REAL: &str = "load-members";
+
+/// The size of a run.
+#[derive(Clone, Copy, clap::Args)]
+pub struct Plan {
+    /// Namespaces, each with 50 simulated pods and 5 Services. A simulated node has 100 pods
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=300))]
+    namespaces: u32,
+    /// Real members
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(2..=100))]
+    members: u32,
+    /// Pods that stop or start in a second. Each also changes an EndpointSlice
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=500))]
+    rate: u32,
+    /// Duration of the changes in seconds
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=600))]
+    seconds: u32,
+}
+
+/// Runs the measurement, and returns a report. The objects stay, and a later run reuses them.
+pub fn run(plan: Plan) -> Result<String> {
+    let cluster = Cluster::running()?;
+    let networks = start_members(&cluster, plan.members)?;
+    let members = networks
+        .iter()
+        .map(member_process)
+        .collect::<Result<Vec<_>>>()?;
+    let alone = Usage::of(&members)?;
+    let population =
+        cluster.with_client(async |client| Population::create(client, plan.namespaces).await)?;
+    let agents = agent::start(&cluster, &population)?;
+    let rosters = networks
+        .iter()
+        .map(watch_roster)
+        .collect::<Result<Vec<_>>>()?;
+    let process = |pod| Ok(pod_process(pod, Some("operator"))?.cast_unsigned());
+    let pods = cluster.operators()?;
+    let operators = pods.iter().map(process).collect::<Result<Vec<_>>>()?;
+    let usage = || {
+        let each = operators
+            .chunks(1)
+            .map(Usage::of)
+            .collect::<Result<Vec<_>>>();
+        anyhow::Ok((Usage::of(&members)?, each?))
+    };
+
+    let (reviews, before, started) = (token_reviews(&cluster)?, usage()?, Instant::now());
+    let changes = cluster.with_client(async |client| {
+        let change = async |number: u32| {
+            let due = started + Duration::from_secs(number.into()) / plan.rate;
+            tokio::time::sleep_until(due.into()).await;
+            // Each pod stops, and starts again a second later.
+            let (second, offset) = (number / plan.rate, number % plan.rate);
+            let (pod, runs) = (
+                population.pod(second / 2 * plan.rate + offset),
+                second % 2 == 1,
+            );
+            let sent = Instant::now();
+            pod.set_running(client, runs).await?;
+            agents.announce(pod, runs)?;
+            anyhow::Ok((pod.address, sent))
+        };
+        try_join_all((0..plan.rate * plan.seconds.next_multiple_of(2)).map(change)).await
+    })?;
+    let (after, elapsed) = (usage()?, started.elapsed().as_secs_f64());
+    let reviews = token_reviews(&cluster)?.saturating_sub(reviews);
+    let mut delays = Cluster::wait_for(
+        "every change to reach every kernel",
+        Duration::from_secs(30),
+        || {
+            let all = rosters.iter().flat_map(|roster| {
+                changes.iter().map(|(address, sent)| {
+                    lock(roster)
+                        .get(address)?
+                        .iter()
+                        .find_map(|at| at.checked_duration_since(*sent))
+                })
+            });
+            Ok(all.collect::<Option<Vec<_>>>())
+        },
+    )?;
+    delays.sort_unstable();
+
+    let cpu = |before: &Usage, after: &Usage| {
+        (after.processor - before.processor).as_secs_f64() / elapsed
+    };
+    let (megabytes, count) = (
+        |usage: &Usage| usage.resident as f64 / 1e6,
+        f64::from(plan.members),
+    );
+    let mut report = format!(
+        "{} pods, {} agents, {count} real members: {} changes in {elapsed:.1} s, {reviews} TokenReviews\n",
+        plan.namespaces * PODS_PER_NAMESPACE,
+        population.tokens.len(),
+        changes.len()
+    );
+    for (before, after) in before.1.iter().zip(&after.1) {
+        writeln!(
+            report,
+            "operator: {:.3} cores, {:.0} MB",
+            cpu(before, after),
+            megabytes(after)
+        )?;
+    }
+    let growth = (megabytes(&after.0) - megabytes(&alone)) / count;
+    writeln!(
+        report,
+        "member: {:.1} ms/s, {growth:.1} MB more than at the start",
+        cpu(&before.0, &after.0) * 1e3 / count
+    )?;
+    let [median, high] = [50, 99].map(|percent| delays[delays.len() * percent / 100].as_millis());
+    writeln!(
+        report,
+        "from the API request to the kernel: median {median} ms, 99 % within {high} ms"
+    )?;
+    Ok(report)
+}
+
+fn start_members(cluster: &Cluster, count: u32) -> Result<Vec<PodNetwork>> {
+    cluster.with_client(async |client| objects::protected_namespace(client, REAL).await)?;
+    let name = |number| format!("member-{number}");
+    for (number, node) in (0..count).zip(NODES.iter().cycle()) {
+        let pod = member_pod(&name(number), "load", node, &["sleep", "86400"], "");
+        // The scheduler waits for the label of the node, which the kubelet would not.
+        let pod = pod.replace("nodeName:", "nodeSelector:\n    kubernetes.io/hostname:");
+        if cluster.json(&["-n", REAL, "pod", &name(number)]).is_err() {
+            Cluster::wait_for("a member pod", TIMEOUT, || {
+                cluster.apply(REAL, &pod).map(Some)
+            })?;
+        }
+    }
+    cluster.kubectl(&[
+        "-n",
+        REAL,
+        "wait",
+        "--for=condition=Ready",
+        "pods",
+        "--all",
+        "--timeout=600s",
+    ])?;
+    (0..count)
+        .map(|number| PodNetwork::of(cluster, REAL, &name(number)))
+        .collect()
+}
+
+fn member_process(network: &PodNetwork) -> Result<u32> {
+    let ids =
+        processes::run(std::process::Command::new("ip").args(["netns", "pids", &network.name]))?;
+    let is_member = |id: &&str| {
+        std::fs::read_link(format!("/proc/{id}/exe")).is_ok_and(|it| it.ends_with("gm-sidecar"))
+    };
+    Ok(ids
+        .lines()
+        .find(is_member)
+        .context("a pod has no member")?
+        .parse()?)
+}
+
+/// The times at which each address was added to or removed from a member's roster.
+type RosterEvents = Arc<Mutex<HashMap<Ipv4Addr, Vec<Instant>>>>;
+
+/// Records the kernel's notifications about the roster, in a thread that runs until the program exits.
+fn watch_roster(network: &PodNetwork) -> Result<RosterEvents> {
+    const NFNLGRP_NFTABLES: u32 = 7;
+    let mut socket = inside(&network.name, || Ok(Socket::new(NETLINK_NETFILTER)))??;
+    socket.bind_auto()?;
+    socket.add_membership(NFNLGRP_NFTABLES)?;
+    let events = RosterEvents::default();
+    let shared = events.clone();
+    std::thread::spawn(move || {
+        while let Ok((bytes, _)) = socket.recv_from_full() {
+            for attribute in bytes.windows(8).step_by(4) {
+                // An NFTA_DATA_VALUE of four bytes. The keys and values of the maps for Services are longer.
+                if let [8, 0, 1, 0, a, b, c, d] = *attribute {
+                    lock(&shared)
+                        .entry([a, b, c, d].into())
+                        .or_default()
+                        .push(Instant::now());
+                }
+            }
+        }
+    });
+    Ok(events)
+}
+
+/// Counts the operator's TokenReviews in the API server's audit logs.
+fn token_reviews(cluster: &Cluster) -> Result<usize> {
+    let (operator, mut count) = (format!("{SYSTEM}:getvpn-operator"), 0);
+    for file in std::fs::read_dir(cluster.place.machine("control").join("log"))? {
+        let file = file?;
+        if file.file_name().to_string_lossy().starts_with("audit") {
+            let lines = BufReader::new(std::fs::File::open(file.path())?)
+                .lines()
+                .map_while(Result::ok);
+            count += lines
+                .filter(|it| it.contains("/tokenreviews") && it.contains(&operator))
+                .count();
+        }
+    }
+    ensure!(count > 0, "the audit log has no TokenReview");
+    Ok(count)
+}

@@ -1,0 +1,145 @@
+//! Simulated node agents. They make the requests of real agents and their members, with the same client, and apply nothing.
+
+use std::io;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use crds::enrolment::{GroupReport, MemberReport, WATCH, WatchAnswer, WatchRequest};
+use crds::feed::{IDLE_TIMEOUT, Join, MAX_RESPONSE_BYTES, Request, Response, encode};
+use crds::node_member::{CHANGES, Changes, Running};
+use gm_sidecar::pod::OnNode;
+use gm_sidecar::pod::operator::Operator;
+use runtime::json_lines::{self, Outgoing, Sender};
+use tempfile::TempDir;
+use testbed::namespace::inside;
+use tokio::task::JoinSet;
+
+use super::objects::{Pod, Population};
+use crate::cluster::{Cluster, NODES, SYSTEM};
+
+/// A member waits this long for a new configuration before it asks again.
+const POLL_SECONDS: u32 = 60;
+const POLL_INTERVAL: Duration = Duration::from_secs(POLL_SECONDS as u64);
+
+/// The running agents, by node. If one request fails, all of them stop.
+pub(super) struct Agents(Vec<(Sender, TempDir)>);
+
+impl Agents {
+    /// Tells the operator that a pod's member has started or stopped.
+    pub(super) fn announce(&self, pod: &Pod, runs: bool) -> Result<()> {
+        let request = if runs {
+            join(pod, false)
+        } else {
+            Request::Leave(pod.name.uid.clone())
+        };
+        self.0[pod.node]
+            .0
+            .try_send(encode(&request))
+            .context("the agents have stopped")
+    }
+}
+
+fn join(pod: &Pod, confirmed: bool) -> Request {
+    Request::Join(Join {
+        pod: pod.name.uid.clone(),
+        addresses: vec![pod.address.into()],
+        confirmed,
+    })
+}
+
+/// Starts the agents in the network of a real node. It returns after one poll interval, over which the members start.
+pub(super) fn start(cluster: &Cluster, population: &Population) -> Result<Agents> {
+    let files = cluster.json(&["-n", SYSTEM, "configmap", crds::pod::ENROLMENT_CONFIG_MAP])?;
+    let executor = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let (mut agents, mut tasks) = (Vec::new(), JoinSet::new());
+    for (node, token) in population.tokens.iter().enumerate() {
+        let directory = tempfile::tempdir()?;
+        std::fs::write(directory.path().join(crds::pod::TOKEN_FILE), token)?;
+        for (name, text) in files["data"].as_object().context("no data")? {
+            std::fs::write(
+                directory.path().join(name),
+                text.as_str().unwrap_or_default(),
+            )?;
+        }
+        let (operator, (sender, outgoing)) =
+            (Operator::for_agent(directory.path()), json_lines::channel());
+        let mut running = Running::default();
+        let _entered = executor.enter();
+        for (index, pod) in population
+            .pods
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| it.node == node)
+        {
+            sender.try_send(encode(&join(pod, true)))?;
+            running.pods.push(pod.name.clone());
+            let delay = POLL_INTERVAL.mul_f64(index as f64 / population.pods.len() as f64);
+            tasks.spawn(poll_configuration(operator.clone(), pod.clone(), delay));
+        }
+        tasks.spawn(poll_node(operator.clone(), running));
+        tasks.spawn(follow_feed(operator, sender.clone(), outgoing));
+        agents.push((sender, directory));
+    }
+    let network = e2e_cluster::names::of(&cluster.place, NODES[0]);
+    std::thread::spawn(move || {
+        let ended = inside(&network, || Ok(executor.block_on(tasks.join_next())));
+        eprintln!("the agents have stopped: {ended:?}");
+    });
+    std::thread::sleep(POLL_INTERVAL);
+    Ok(Agents(agents))
+}
+
+async fn follow_feed(operator: Operator, sender: Sender, outgoing: Outgoing) -> Result<()> {
+    let stream = operator.subscribe(&format!("{SYSTEM}/cluster")).await?;
+    let acknowledge = |response| match response {
+        Response::Admitted { .. } => Ok(()),
+        _ => sender
+            .try_send(encode(&Request::Ack))
+            .map_err(io::Error::other),
+    };
+    Ok(json_lines::exchange(
+        stream,
+        outgoing,
+        MAX_RESPONSE_BYTES,
+        IDLE_TIMEOUT,
+        acknowledge,
+    )
+    .await?)
+}
+
+async fn poll_node(operator: Operator, running: Running) -> Result<()> {
+    loop {
+        let _: Option<Changes> = operator.post(CHANGES, &running, POLL_INTERVAL).await?;
+    }
+}
+
+async fn poll_configuration(operator: Operator, pod: Pod, delay: Duration) -> Result<()> {
+    let operator = operator.on_node(Some(OnNode {
+        pod: pod.name,
+        addresses: pod.address.to_string(),
+    }));
+    let report = MemberReport {
+        version: runtime::version::number().to_owned(),
+        enforces_network_policies: true,
+        groups: vec![GroupReport {
+            registered: true,
+            ..GroupReport::default()
+        }],
+        ..MemberReport::default()
+    };
+    let mut request = WatchRequest {
+        revision: String::new(),
+        wait_seconds: POLL_SECONDS,
+        report,
+    };
+    tokio::time::sleep(delay).await;
+    loop {
+        if let Some(WatchAnswer { revision, .. }) =
+            operator.post(WATCH, &request, POLL_INTERVAL).await?
+        {
+            request.revision = revision;
+        }
+    }
+}
