@@ -286,4 +286,40 @@ fn an_upgrade_from_a_release_and_the_rollback_lose_no_packet() {
         served_by(&space, &format!("keyserver:{old}"));
     });
     assert_no_loss("rollback", back);
+
+    shell.follow(chart);
+    assert_eq!(&installed_tag(&cluster), new);
+    rule_between_members_waits_for_old_sidecars(&space);
+}
+
+fn rule_between_members_waits_for_old_sidecars(space: &Namespace<'_>) {
+    let rule = json!({ "name": "members", "action": "Permit", "between": "Members" });
+    let association = json!({
+        "apiVersion": "getvpn.dev/v1alpha1", "kind": "SecurityAssociation", "metadata": { "name": "members" },
+        "spec": { "groupRef": { "name": "wan" }, "order": 50, "rules": [rule] },
+    });
+    space.apply(&association.to_string()).expect("applied");
+    let wait = |condition: &str| {
+        let wait = [
+            "wait",
+            "securityassociation/members",
+            condition,
+            "--timeout=400s",
+        ];
+        space
+            .kubectl(&[&wait[..], &["-o", "jsonpath={.status.conditions}"]].concat())
+            .expect(condition)
+    };
+    let conditions = wait("--for=condition=Ready=false");
+    println!("{conditions}");
+    assert!(conditions.contains("SidecarTooOld"));
+    for (pod, node) in ["left", "right"].into_iter().zip(*NODES) {
+        if conditions.contains(&format!("{}/{pod}", space.name)) {
+            space.kubectl(&["delete", "pod", pod]).expect("deleted");
+            space
+                .apply(&member_pod(pod, "wan", node, &["sleep", "86400"], ""))
+                .expect("applied");
+        }
+    }
+    println!("{}", wait("--for=condition=Ready"));
 }
