@@ -78,7 +78,7 @@ pub fn probe_sources(
     pods: &dyn Fn(IpAddr) -> bool,
 ) -> Vec<IpAddr> {
     let mut found = status_addresses(node);
-    found.extend(pod_networks(node).filter_map(|network| host(&network, 1)));
+    found.extend(first_addresses(node));
     found.extend(ovn_management(node));
     found.extend(next_hops);
     let annotations = node.metadata.annotations.iter().flatten();
@@ -98,6 +98,11 @@ pub fn node_sources(node: &Node, is_pod: &dyn Fn(IpAddr) -> bool) -> Vec<IpAddr>
         .filter(|_| has_flannel)
         .map(|it| it.network());
     probe_sources(node, &Vec::from_iter(tunnels), is_pod)
+}
+
+/// Returns the first address of each pod network of a node. Some network plugins give it to the node, and others to a pod.
+pub fn first_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+    pod_networks(node).filter_map(|network| host(&network, 1))
 }
 
 fn pod_networks(node: &Node) -> impl Iterator<Item = IpNet> {

@@ -1,6 +1,7 @@
 //! Wakes the requests that wait for a new configuration when something that they have read changes.
 
 use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use crds::v1alpha1::{GetVpnGroup, GroupMember};
 use futures::future::select_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use operator_core::group_member::pods::has_ended;
+use operator_core::group_member::pods::{addresses, has_ended};
 use operator_core::labels;
 use operator_core::node_context::{node_sources, place};
 use operator_core::selection::is_gateway;
@@ -37,6 +38,8 @@ pub(super) enum Scope {
     Settings(String),
     /// One pod, by its UID.
     Pod(String),
+    /// The pod that has or gets an address.
+    Address(IpAddr),
 }
 
 /// The scopes that requests wait for. Clones share them.
@@ -174,8 +177,8 @@ impl Changes {
         );
     }
 
-    /// Wakes the requests that wait for the whole `namespace` or for `part`. Without a namespace, it wakes all.
-    fn notify(&self, namespace: Option<&str>, part: Option<Scope>) {
+    /// Wakes the requests that wait for the whole `namespace` or for one of `parts`. Without a namespace, it wakes all.
+    fn notify(&self, namespace: Option<&str>, parts: impl IntoIterator<Item = Scope>) {
         let mut known = self.known();
         if let Some(all) = &known.all {
             // Only the leader listens.
@@ -185,7 +188,7 @@ impl Changes {
         let wake = |watched: &Watched| watched.last.send_modify(|last| *last = known.count);
         match namespace {
             Some(name) => {
-                let scopes = part.into_iter().chain([Scope::Namespace(name.to_owned())]);
+                let scopes = parts.into_iter().chain([Scope::Namespace(name.to_owned())]);
                 scopes.filter_map(|it| known.scopes.get(&it)).for_each(wake);
             }
             None => known.scopes.values().for_each(wake),
@@ -229,9 +232,9 @@ pub fn follow(stores: &Stores, tasks: &mut JoinSet<()>) -> Changes {
             own.into_iter().chain([group_namespace(member)]).collect()
         },
     );
-    listen(&stores.pods, &changes, tasks, pod_changes(), pod_scope);
+    listen(&stores.pods, &changes, tasks, pod_changes(), pod_scopes);
     listen(&stores.services, &changes, tasks, |_| true, settings);
-    listen(&stores.slices, &changes, tasks, |_| true, |_| None);
+    listen(&stores.slices, &changes, tasks, |_| true, |_| Vec::new());
     listen(
         &stores.network_policies,
         &changes,
@@ -266,16 +269,19 @@ fn spec<K: Kind>(object: &K) -> u64 {
     store::hash((&meta.uid, written, meta.deletion_timestamp.is_some()))
 }
 
-fn settings(object: &ObjectMeta) -> Option<Scope> {
-    object.namespace.clone().map(Scope::Settings)
+fn settings<K: Kind>(object: &K) -> Vec<Scope> {
+    Vec::from_iter(object.meta().namespace.clone().map(Scope::Settings))
 }
 
 /// The addresses of key servers are settings.
-fn pod_scope(pod: &ObjectMeta) -> Option<Scope> {
-    match labels::role(pod) {
-        Some(labels::KEY_SERVER) => settings(pod),
-        _ => pod.uid.clone().map(Scope::Pod),
+fn pod_scopes(pod: &Pod) -> Vec<Scope> {
+    if labels::role(&pod.metadata) == Some(labels::KEY_SERVER) {
+        return settings(pod);
     }
+    let addresses = addresses(pod).into_iter().map(Scope::Address);
+    addresses
+        .chain(pod.metadata.uid.clone().map(Scope::Pod))
+        .collect()
 }
 
 /// Tells whether configurations may differ because of a node. Every node reports again and again that it is there, and in a
@@ -308,13 +314,13 @@ fn listen<K: Kind>(
     changes: &Changes,
     tasks: &mut JoinSet<()>,
     mut news: impl FnMut(&Touch<K>) -> bool + Send + 'static,
-    scope: fn(&ObjectMeta) -> Option<Scope>,
+    scopes: fn(&K) -> Vec<Scope>,
 ) {
     let changes = changes.clone();
     tasks.spawn(store::listen(objects.touched(), move |touch| match touch {
         Some(touch) if news(&touch) => {
-            let object = touch.object().meta();
-            changes.notify(concerned(object), scope(object));
+            let object = touch.object();
+            changes.notify(concerned(object.meta()), scopes(object));
         }
         Some(_) => {}
         None => changes.touch(None),

@@ -1,7 +1,7 @@
 //! The configuration of a pod's member, from everything that the watches show.
 
 use std::borrow::Cow;
-use std::cell::LazyCell;
+use std::cell::{LazyCell, RefCell};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,7 +20,6 @@ use operator_core::key_server::{build, ownership};
 use operator_core::member_configuration::{
     KeyServer, Membership, PodIdentity, Unready, configuration,
 };
-use operator_core::node_context::node_sources;
 use operator_core::selection::PodLabels;
 use operator_core::services::{
     ALL_NETWORKS, Candidate, MemberPod, candidates, cluster_addresses, for_place, left_to_node,
@@ -31,7 +30,7 @@ use operator_core::{fingerprint, labels, names};
 
 use super::caller::Caller;
 use super::changes::{Listeners, Scope};
-use super::surroundings::{around, is_pod};
+use super::surroundings::{around, is_pod, sources_of_node};
 use super::{Enrolment, Refused, network_policies};
 use crate::context::Context;
 use crate::judged::Judged;
@@ -106,12 +105,14 @@ pub(super) fn watch(
             listeners.add(Scope::Namespace(name.clone()));
         }
     }
-    let (mut surroundings, place) = around(context, caller);
-    let of_node = |name: &str| match stores.nodes.get_global(name) {
-        _ if name == place.node => surroundings.node_addresses.clone(),
-        Some(node) => node_sources(&node, &|it| is_pod(stores, it)),
-        None => Vec::new(),
+    // An exception for a node's address must end when a member gets that address.
+    let shared = RefCell::new(&mut *listeners);
+    let is_pod = |address| {
+        shared.borrow_mut().add(Scope::Address(address));
+        is_pod(stores, address)
     };
+    let (mut surroundings, place) = around(context, caller, &is_pod);
+    let of_node = |name: &str| sources_of_node(stores, &place, &caller.next_hops, name, &is_pod);
     let whole = (joined.members.iter().zip(&groups))
         .map(|(member, (group, host))| membership(enrolment, member, group, host, &of_node))
         .collect::<Result<Vec<_>, _>>()?;

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use operator_core::lists::distinct;
 use operator_core::member::Surroundings;
-use operator_core::node_context::{name_servers, place, probe_ports, probe_sources, service_ends};
+use operator_core::node_context::{
+    first_addresses, name_servers, node_sources, place, probe_ports, probe_sources, service_ends,
+};
 use operator_core::services::Place;
 
 use super::caller::Caller;
@@ -22,7 +24,11 @@ pub(super) fn is_pod(stores: &Stores, address: IpAddr) -> bool {
         .any(|it| it.host_network != Some(true))
 }
 
-pub(super) fn around(context: &Context, caller: &Caller) -> (Surroundings, Place) {
+pub(super) fn around(
+    context: &Context,
+    caller: &Caller,
+    is_pod: &dyn Fn(IpAddr) -> bool,
+) -> (Surroundings, Place) {
     let (stores, pod) = (&context.stores, &*caller.pod);
     let node_name = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
     let node_name = node_name.unwrap_or_default();
@@ -46,8 +52,7 @@ pub(super) fn around(context: &Context, caller: &Caller) -> (Surroundings, Place
     };
     let mut node_addresses = host_addresses;
     if let Some(node) = &node {
-        let is_pod = |address| is_pod(stores, address);
-        node_addresses.extend(probe_sources(node, &caller.next_hops, &is_pod));
+        node_addresses.extend(probe_sources(node, &caller.next_hops, is_pod));
     }
     let mut api_servers = context.cluster.api_servers.clone();
     let (namespace, name) = API_SERVER;
@@ -67,4 +72,29 @@ pub(super) fn around(context: &Context, caller: &Caller) -> (Surroundings, Place
         network_policies: None,
     };
     (surroundings, place)
+}
+
+/// Returns the addresses from which the node `name` sends to a pod at `place` with these `next_hops`.
+pub(super) fn sources_of_node(
+    stores: &Stores,
+    place: &Place,
+    next_hops: &[IpAddr],
+    name: &str,
+    is_pod: &dyn Fn(IpAddr) -> bool,
+) -> Vec<IpAddr> {
+    let (Some(own), Some(node)) = (
+        stores.nodes.get_global(&place.node),
+        stores.nodes.get_global(name),
+    ) else {
+        return Vec::new();
+    };
+    let mut sources = node_sources(&node, is_pod);
+    // The pod's own node shows whether the network plugin gives the first addresses to nodes.
+    if !first_addresses(&own).any(|it| next_hops.contains(&it)) {
+        sources.retain(|it| first_addresses(&node).all(|first| first != *it));
+    }
+    if name == place.node {
+        sources.extend(next_hops.iter().filter(|it| !is_pod(**it)));
+    }
+    sources
 }

@@ -29,19 +29,21 @@ fn a_member_pod_does_not_wake_requests_that_wait_for_settings() {
             Scope::Namespace("red".into()),
             Scope::Settings("red".into()),
             Scope::Pod("1".into()),
+            Scope::Address([10, 0, 0, 2].into()),
         ];
         let listeners = scopes.map(|scope| listening(&changes, scope));
-        let pod = ObjectMeta {
-            uid: Some(uid.to_owned()),
-            labels: Some([(labels::ROLE.to_owned(), role.to_owned())].into()),
-            ..object(Some("red"), "pod")
-        };
-        changes.notify(concerned(&pod), pod_scope(&pod));
+        let pod = serde_json::json!({
+            "metadata": { "uid": uid, "labels": { labels::ROLE: role } },
+            "status": { "podIP": format!("10.0.0.{uid}") },
+        });
+        let mut pod: Pod = serde_json::from_value(pod).expect("a pod");
+        pod.metadata.namespace = Some("red".to_owned());
+        changes.notify(concerned(&pod.metadata), pod_scopes(&pod));
         listeners.map(is_woken)
     };
-    assert_eq!(woken("1", labels::MEMBER), [true, false, true]);
-    assert_eq!(woken("2", labels::MEMBER), [true, false, false]);
-    assert_eq!(woken("3", labels::KEY_SERVER), [true, true, false]);
+    assert_eq!(woken("1", labels::MEMBER), [true, false, true, false]);
+    assert_eq!(woken("2", labels::MEMBER), [true, false, false, true]);
+    assert_eq!(woken("3", labels::KEY_SERVER), [true, true, false, false]);
 }
 
 #[test]
