@@ -29,7 +29,7 @@ spec:
     metadata: {{ labels: {{ app: app }} }}
     spec:
       nodeSelector: {{ kubernetes.io/hostname: {node} }}
-      terminationGracePeriodSeconds: 1
+      terminationGracePeriodSeconds: 5
       containers: [{{ name: main, image: {TOOLS}, command: [probe, tcp-serve, \"8080\"] }}]
 ---
 apiVersion: v1
@@ -117,6 +117,18 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
     for arguments in [&[SIDECARS, "--placement", "sidecar"][..], &[ON_NODES]] {
         let (code, output, error) = protect(arguments);
         assert_eq!(code, 0, "{output}{error}");
+        let others = cluster.items(&[
+            "-n",
+            arguments[0],
+            "pods",
+            "-l",
+            "!getvpn.dev/role",
+            "--field-selector=status.phase=Running",
+        ]);
+        assert!(
+            others.expect("listed").is_empty(),
+            "an old pod still sends unencrypted"
+        );
     }
     assert_eq!(
         only_pod(&db),

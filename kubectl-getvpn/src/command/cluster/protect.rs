@@ -11,7 +11,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
 use operator_core::group_member::coverage::TRAFFIC_IN_CLEAR;
-use operator_core::group_member::pods::{has_member_on_node, is_going};
+use operator_core::group_member::pods::{has_ended, has_member_on_node, is_going};
 use operator_core::labels;
 use operator_core::protection::{CREATED_BY, MEMBER, disallow, is_ours, listed};
 use operator_core::selection::{PodLabels, takes_part};
@@ -338,7 +338,7 @@ fn condition(status: &Value, kind: &str) -> Progress {
     Err(found["message"].as_str().unwrap_or_default().to_owned())
 }
 
-/// Returns the running and starting pods of a namespace that can be members.
+/// Returns the pods of a namespace that can be members. Terminating pods count, because they still send.
 async fn pods(there: &Connection) -> Result<Vec<Pod>, ClusterError> {
     let mut pods: Vec<Pod> = there.list(None, "list pods").await?;
     let has_own_network = |pod: &Pod| {
@@ -347,7 +347,7 @@ async fn pods(there: &Connection) -> Result<Vec<Pod>, ClusterError> {
             .is_some_and(|it| it.host_network != Some(true))
     };
     pods.retain(|pod| {
-        !is_going(pod)
+        !has_ended(pod)
             && has_own_network(pod)
             && (is_member(pod) || takes_part(PodLabels::of(&pod.metadata)))
     });
@@ -359,6 +359,9 @@ fn is_member(pod: &Pod) -> bool {
 }
 
 fn recreate_hint(pod: &Pod) -> String {
+    if is_going(pod) {
+        return format!("; `{}` is terminating", pod.name_any());
+    }
     let kinds = ["ReplicaSet", "StatefulSet", "DaemonSet"];
     if has_member_on_node(pod)
         || pod
@@ -380,7 +383,7 @@ async fn all_registered(there: &Connection) -> Result<Progress, ClusterError> {
         status::<GroupMember>(there, MEMBER).await?,
     );
     let (all, registered) = (
-        pods.len() as u64,
+        pods.iter().filter(|it| !is_going(it)).count() as u64,
         status["pods"]["registered"].as_u64().unwrap_or(0),
     );
     // An existing group may have no rule for these pods.
@@ -403,7 +406,11 @@ async fn all_registered(there: &Connection) -> Result<Progress, ClusterError> {
 /// Restarts the Deployments, StatefulSets and DaemonSets that have a pod for which `needs_restart` holds.
 async fn restart(there: &Connection, needs_restart: impl Fn(&Pod) -> bool) -> Result<(), Failure> {
     let mut workloads = BTreeSet::new();
-    for pod in pods(there).await?.iter().filter(|it| needs_restart(it)) {
+    for pod in pods(there)
+        .await?
+        .iter()
+        .filter(|it| !is_going(it) && needs_restart(it))
+    {
         // The ReplicaSet of a Deployment has the Deployment's name and this suffix.
         let suffix = pod
             .labels()
