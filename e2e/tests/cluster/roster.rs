@@ -15,11 +15,14 @@ const FRONT: &str = "e2e-roster-front";
 const BACK: &str = "e2e-roster-back";
 /// Only members use this port, so the capture can check it before their addresses are known.
 const MEMBERS_PORT: u16 = 7391;
+const HOST_PORT: u16 = 7392;
 
 /// Returns a pod that answers by HTTP at port 8080 and echoes UDP.
 fn server(name: &str, group: &str, node: &str) -> String {
     let script = format!("probe udp-serve {MEMBERS_PORT} & exec probe tcp-serve 8080");
-    let pod = member_pod(name, group, node, &["sh", "-c", &script], "");
+    let ports = format!("ports: [{{ containerPort: 8080, hostPort: {HOST_PORT} }}]");
+    let more = if name == "far" { &ports } else { "" };
+    let pod = member_pod(name, group, node, &["sh", "-c", &script], more);
     pod.replace("labels: {", "labels: { role: server,")
 }
 
@@ -140,6 +143,9 @@ fn members_encrypt_among_themselves_from_their_first_packet_and_outsiders_go_on(
         })
         .expect("affinity");
     }
+    // The test cluster's network plugin has no host ports, so there is nothing to compare with.
+    let (node, _) = node_ports[1].split_once(':').expect("a port");
+    wait_for_answers(&front, "client", &format!("{node}:{HOST_PORT}"), &["far"]);
     wait_for_answers(&back, "outsider", &format!("{client}:8080"), &["client"]);
     wait_for_answers(&back, "far", &format!("{outsider}:8080"), &["outsider"]);
 
