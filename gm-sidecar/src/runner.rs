@@ -56,6 +56,8 @@ const LEAVE_LIMIT: Duration = Duration::from_millis(500);
 pub struct RunOptions {
     /// Remove the firewall rules at an orderly end.
     pub remove_guard: bool,
+    /// See [`GroupMember::open_until`].
+    pub open_until: Option<Instant>,
     /// What the process before this one shares, which still carries the packets.
     pub inheritance: Option<Inheritance>,
     /// Where the process after this one is found at the end, if that is the reason for it.

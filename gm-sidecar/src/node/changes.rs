@@ -80,5 +80,6 @@ fn sandbox(joining: Joining, networks: &[Network]) -> Result<Sandbox, String> {
         pod: joining.pod,
         addresses: joining.addresses,
         member: joining.member,
+        was_running: true,
     })
 }

@@ -18,6 +18,7 @@ use serde_json::Value;
 use super::networks::enter;
 use super::{Answer, Sandbox, control_socket, member_directories};
 use crate::control::client;
+use crate::pod::WAS_RUNNING;
 use crate::pod::probe::{Probe, ask};
 use crate::privileges;
 
@@ -203,6 +204,7 @@ fn start(sandbox: &Sandbox, directory: &Path) -> std::io::Result<(Child, PipeRea
         .env(place::STATE, directory)
         .env(place::INTERFACES, sandbox.member.interfaces.join(","))
         .env(place::FAILURE_MODE, sandbox.member.failure_mode.word())
+        .envs(sandbox.was_running.then_some((WAS_RUNNING, "true")))
         .env("GETVPN_LOG", &sandbox.member.log)
         .env("GETVPN_LOG_FORMAT", "json")
         .stdin(std::process::Stdio::null())

@@ -42,6 +42,9 @@ struct Sandbox {
     network: PathBuf,
     addresses: Vec<IpAddr>,
     member: NodeMember,
+    /// Whether the pod was already running when it became a member.
+    #[serde(default)]
+    was_running: bool,
 }
 
 /// What the agent is asked, as one line of JSON.

@@ -123,6 +123,7 @@ fn sandbox(
         address.split('/').next()?.parse().ok()
     };
     Ok(Some(Sandbox {
+        was_running: false,
         id,
         pod: PodName {
             namespace: argument("K8S_POD_NAMESPACE")?,

@@ -17,6 +17,7 @@ mod trust;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use crds::member_config::{check_interface, default_tun_device};
 use crds::node_member::PodName;
@@ -29,11 +30,18 @@ use crate::control::client;
 use crate::guard::{Guard, GuardError, raw_sockets};
 use crate::metrics::LatestReport;
 use crate::network::remove_left_behind;
+use crate::or_never;
 use crate::runner::{self, Handover, Inputs, RunError, RunOptions};
 use crate::tables::Tables;
 use enrolment::Enrolment;
 use operator::Operator;
 pub use trust::Trust;
+
+/// The environment variable that a node agent sets for [`Surroundings::was_running`].
+pub(crate) const WAS_RUNNING: &str = "GETVPN_POD_WAS_RUNNING";
+
+/// A running pod that joins stays open for at most this long while it gets keys, so that its clients lose no request.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a pod tells its member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,6 +59,8 @@ pub struct Surroundings {
     pub state: PathBuf,
     /// What the agent of a node tells of the pod when the member runs there; nothing in a sidecar.
     pub on_node: Option<OnNode>,
+    /// Whether the pod ran unencrypted before it became a member.
+    pub was_running: bool,
 }
 
 /// What the API server does not say of a pod whose member runs on its node.
@@ -137,6 +147,7 @@ impl Surroundings {
             enrolment: PathBuf::from(place::ENROLMENT_DIRECTORY),
             state: stated(place::STATE)
                 .map_or_else(|| PathBuf::from(place::STATE_DIRECTORY), PathBuf::from),
+            was_running: on_node.is_some() && stated(WAS_RUNNING).is_some(),
             on_node,
         })
     }
@@ -166,7 +177,9 @@ pub async fn close(surroundings: &Surroundings) -> Result<(Guard, TrafficPlan), 
         confined: surroundings.on_node.as_ref().map(|_| BTreeSet::new()),
         host_translates: false,
     };
-    let closed = surroundings.failure_mode == FailureMode::FailClosed;
+    // A member that restarts must not open the pod again.
+    let is_joining = surroundings.was_running && matches!(guard.is_in_force(), Ok(false));
+    let closed = surroundings.failure_mode == FailureMode::FailClosed && !is_joining;
     let plan = TrafficPlan::before_registration(closed, Vec::new());
     // The rules of a predecessor hold, and it carries packets by them until we do.
     if !surroundings.has_predecessor() {
@@ -186,7 +199,7 @@ pub async fn close(surroundings: &Surroundings) -> Result<(Guard, TrafficPlan), 
 /// Errors: [`PodError`]; the firewall rules stay in force.
 pub async fn run(
     surroundings: Surroundings,
-    (mut guard, plan): (Guard, TrafficPlan),
+    (mut guard, mut plan): (Guard, TrafficPlan),
     trigger: Trigger,
     mut shutdown: Shutdown,
 ) -> Result<Option<Handover>, PodError> {
@@ -203,6 +216,8 @@ pub async fn run(
         tables.clone(),
         latest.clone(),
     )?;
+    let is_joining = surroundings.failure_mode == FailureMode::FailClosed && !plan.closed;
+    let mut open_until = is_joining.then(|| runtime::clock::now() + JOIN_TIMEOUT);
     let first = {
         let mut first = std::pin::pin!(enrolment.first());
         loop {
@@ -215,14 +230,19 @@ pub async fn run(
                         guard.install(&plan)?;
                     }
                 }
+                () = or_never(open_until.map(|at| tokio::time::sleep_until(at.into()))) => {
+                    (open_until, plan) = (None, TrafficPlan::before_registration(true, Vec::new()));
+                    guard.install(&plan)?;
+                }
                 () = shutdown.wait() => return Ok(None),
             }
         }
     };
-    let options = match surroundings.on_node {
+    let mut options = match surroundings.on_node {
         Some(_) => succession::arrange(&surroundings, &first.config, trigger.clone())?,
         None => RunOptions::default(),
     };
+    options.open_until = open_until;
     let (sender, updates) = tokio::sync::mpsc::channel(1);
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(enrolment.follow(sender));

@@ -212,7 +212,8 @@ pub async fn run(
         config.clear_before_registration(),
         now,
     )
-    .with_roster(inputs.operator.is_some());
+    .with_roster(inputs.operator.is_some())
+    .open_until(options.open_until);
     let interfaces = network.interface_indices().await?;
     let without_multicast = network.without_multicast().await?;
     let news = KernelNews::listen(&guard.member);

@@ -37,6 +37,8 @@ pub struct GroupMember {
     skew: SkewWatch,
     /// Whether the member gets rosters from the operator. Without them it ignores rules between members.
     has_roster: bool,
+    /// The member fails open until then, regardless of `failure_mode`.
+    open_until: Option<Instant>,
 }
 
 /// What new settings changed, by group identification number.
@@ -70,12 +72,23 @@ impl GroupMember {
             changed: false,
             skew: SkewWatch::default(),
             has_roster: false,
+            open_until: None,
         }
     }
 
     /// Sets whether rules between members apply.
     pub fn with_roster(self, has_roster: bool) -> Self {
         Self { has_roster, ..self }
+    }
+
+    /// Lets a host that has been sending unencrypted go on with that while it registers, at most until the deadline.
+    pub fn open_until(self, open_until: Option<Instant>) -> Self {
+        Self { open_until, ..self }
+    }
+
+    fn current_failure_mode(&self) -> FailureMode {
+        self.open_until
+            .map_or(self.failure_mode, |_| FailureMode::FailOpen)
     }
 
     fn applies(&self, selector: &Selector) -> bool {
@@ -95,7 +108,10 @@ impl GroupMember {
         now: Instant,
         entropy: &mut dyn Entropy,
     ) -> Reconfigured {
-        let open = !self.is_closed();
+        let open = !self
+            .memberships
+            .iter()
+            .any(|it| it.is_closed(self.failure_mode));
         let order: Vec<u32> = self.memberships.iter().map(Membership::group_id).collect();
         let mut result = Reconfigured::default();
         let mut old = std::mem::take(&mut self.memberships);
@@ -145,6 +161,7 @@ impl GroupMember {
 
     /// Does what is due at `now`.
     pub fn handle_timeout(&mut self, now: Instant, entropy: &mut dyn Entropy) {
+        self.changed |= self.open_until.take_if(|until| *until <= now).is_some();
         for membership in &mut self.memberships {
             membership.handle_timeout(now, entropy);
         }
@@ -155,6 +172,7 @@ impl GroupMember {
         self.memberships
             .iter()
             .filter_map(Membership::poll_timeout)
+            .chain(self.open_until.map(|until| (until, "fail closed")))
             .min_by_key(|(at, _)| *at)
     }
 
@@ -310,7 +328,7 @@ impl GroupMember {
     pub fn is_closed(&self) -> bool {
         self.memberships
             .iter()
-            .any(|membership| membership.is_closed(self.failure_mode))
+            .any(|membership| membership.is_closed(self.current_failure_mode()))
     }
 
     /// Whether protected traffic may go unencrypted because some group's policy is not known yet.
@@ -320,7 +338,7 @@ impl GroupMember {
             && self
                 .memberships
                 .iter()
-                .any(|membership| membership.is_exposed(self.failure_mode))
+                .any(|membership| membership.is_exposed(self.current_failure_mode()))
     }
 
     /// What the kernel must do with packets.
@@ -334,7 +352,7 @@ impl GroupMember {
         });
         // What a group holds back before it is joined adds nothing where everything is dropped for it, and would
         // take away from `allow_clear`.
-        let open = all().filter(|membership| !membership.is_closed(self.failure_mode));
+        let open = all().filter(|membership| !membership.is_closed(self.current_failure_mode()));
         let received = all().flat_map(|membership| &membership.list.unnamed);
         let entries = local.chain(open.flat_map(Membership::plan));
         TrafficPlan {

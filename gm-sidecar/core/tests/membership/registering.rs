@@ -59,6 +59,18 @@ fn a_member_that_fails_open_is_exposed_until_a_key_server_admits_it() {
     assert!(!World::new(1).member.traffic_plan().exposed);
 }
 
+#[test]
+fn a_member_that_starts_open_closes_at_its_deadline_if_it_has_no_keys() {
+    let mut world = World::new(1);
+    world.punctual = true;
+    world.member = world.member.open_until(Some(world.now + seconds(5)));
+    world.set_servers_up(false);
+    world.run_for(Duration::from_millis(4_900));
+    assert!(world.member.is_exposed() && !world.member.is_closed());
+    world.run_for(Duration::from_millis(200));
+    assert!(world.member.is_closed());
+}
+
 // GET VPN row 30
 #[test]
 fn key_servers_are_asked_in_order_and_the_first_that_answers_is_used() {

@@ -42,6 +42,7 @@ fn a_refused_certificate_is_renewed_but_not_again_and_again() {
 /// A member whose files are all in `home`.
 fn enrolment(home: &Path) -> Enrolment {
     let surroundings = Surroundings {
+        was_running: false,
         name: "web-0".to_owned(),
         namespace: "wan".to_owned(),
         interfaces: vec!["eth0".to_owned()],
