@@ -5,13 +5,12 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Node, Pod, Probe, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::Value;
 
 use crate::group_member::pods::containers;
 use crate::labels;
 use crate::lists::distinct;
-use crate::services::{Place, SERVICE_NAME, port_number};
+use crate::services::{Place, SERVICE_NAME, port_number, resolve_port};
 
 /// Node annotations by which network plugins name the address that a node has inside their network, and from which
 /// probes then come.
@@ -158,7 +157,7 @@ fn container_ports(container: &Container) -> Vec<u16> {
     let from_hooks = hooks.filter_map(|hook| {
         let http = hook.http_get.as_ref().map(|get| &get.port);
         let port = http.or(hook.tcp_socket.as_ref().map(|socket| &socket.port))?;
-        resolve(port, named)
+        resolve_port(port, named)
     });
     probes
         .into_iter()
@@ -174,18 +173,7 @@ fn probe_port(probe: &Probe, named: &[ContainerPort]) -> Option<u16> {
     }
     let http = probe.http_get.as_ref().map(|get| &get.port);
     let port = http.or(probe.tcp_socket.as_ref().map(|socket| &socket.port))?;
-    resolve(port, named)
-}
-
-pub(crate) fn resolve(port: &IntOrString, named: &[ContainerPort]) -> Option<u16> {
-    match port {
-        IntOrString::Int(number) => port_number(*number),
-        IntOrString::String(name) => named
-            .iter()
-            .find(|port| port.name.as_ref() == Some(name))
-            .and_then(|port| port_number(port.container_port))
-            .or_else(|| name.parse().ok().and_then(port_number)),
-    }
+    resolve_port(port, named)
 }
 
 /// Addresses of name servers that a pod asks: those of its own `dnsConfig`, and unless it wants no others, those of the

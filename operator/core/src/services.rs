@@ -16,8 +16,9 @@ use crds::services::{
 };
 use crds::v1alpha1::GroupMember;
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::{Service, ServicePort as Port};
+use k8s_openapi::api::core::v1::{ContainerPort, Service, ServicePort as Port};
 use k8s_openapi::api::discovery::v1::{Endpoint as SliceEndpoint, EndpointSlice};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::labels;
 use crate::lists::distinct;
@@ -359,4 +360,16 @@ fn near(candidate: &Candidate, port: &CandidatePort, place: &Place) -> Vec<Endpo
         state: endpoint.state,
     })
     .collect()
+}
+
+/// Returns the number of a port that may be given by one of the names in `named`.
+pub(crate) fn resolve_port(port: &IntOrString, named: &[ContainerPort]) -> Option<u16> {
+    match port {
+        IntOrString::Int(number) => port_number(*number),
+        IntOrString::String(name) => named
+            .iter()
+            .find(|port| port.name.as_ref() == Some(name))
+            .and_then(|port| port_number(port.container_port))
+            .or_else(|| name.parse().ok().and_then(port_number)),
+    }
 }

@@ -11,11 +11,10 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::protocol;
+use super::{protocol, resolve_port};
 use crate::bypass_pods::MOST_NETWORKS;
 use crate::group_member::pods::containers;
 use crate::labels;
-use crate::node_context::resolve;
 
 /// Returns the flows between the `nodes` in `networks` and the ports that `services` expose outside the cluster. If there are too
 /// many addresses, the first ones count.
@@ -82,7 +81,7 @@ fn exposed_ports(pod: &Pod, service: &Service) -> Vec<(ServiceProtocol, u16)> {
             .unwrap_or(IntOrString::Int(port.port));
         Some((
             protocol(port.protocol.as_deref())?,
-            resolve(&target, &declared)?,
+            resolve_port(&target, &declared)?,
         ))
     });
     ports.collect()
