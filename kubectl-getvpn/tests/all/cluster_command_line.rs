@@ -192,7 +192,7 @@ fn status_needs_no_name_where_there_is_one_group() {
     assert!(said.contains("\"name\": \"wan\""), "{said} {errors}");
     let (code, _, errors) = run(&with_groups(&["wan", "branches"]), &["status"]);
     assert_eq!(code, 2);
-    assert!(errors.contains("name one of wan, branches"), "{errors}");
+    assert!(errors.contains("name one of branches, wan"), "{errors}");
     let (code, _, errors) = run(&with_groups(&[]), &["status"]);
     assert_eq!(code, 2);
     assert!(errors.contains("groups -A"), "{errors}");
