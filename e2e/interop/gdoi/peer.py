@@ -112,6 +112,8 @@ class KeyServer:
         self.socket, self.cbc = probe.bound(local), cbc
         self.keks, self.sequence = [probe.Kek(local)], 0
         self.sender_ids = itertools.count(1)
+        # Members that have not acknowledged a rekey yet. They may not listen to the multicast address, and would miss a KEK.
+        self.joining = set()
         self.tek = self.new_tek()
 
     def new_tek(self):
@@ -125,6 +127,7 @@ class KeyServer:
             if datagram[18] == PUSH_ACK:
                 kek = next(kek for kek in self.keks if kek.spi == datagram[:16])
                 check("acknowledgement", probe.acknowledged(kek, datagram) is not None)
+                self.joining.discard(sender[0])
             elif datagram[18] == MAIN and datagram[8:16] == bytes(8):
                 self.register(datagram, sender)
 
@@ -133,6 +136,7 @@ class KeyServer:
         try:
             probe.respond(it, first)
             probe.grant(it, [kek.policy(), self.DELAYS, policy], [kek.packet(), packet], next(self.sender_ids), self.sequence)
+            self.joining.add(sender[0])
             print(f"registered {sender[0]}")
         except TimeoutError:
             print(f"no answer from {sender[0]}")
@@ -144,7 +148,7 @@ class KeyServer:
     def run(self, seconds):
         for number in itertools.count(1):
             self.serve(time.monotonic() + seconds / 2)
-            if number % 3 == 0:
+            if number % 3 == 0 and not self.joining:
                 kek = probe.Kek(self.keks[-1].local)
                 self.push([probe.policy([kek.policy()]), probe.download([kek.packet()])])
                 self.keks.append(kek)
