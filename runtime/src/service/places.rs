@@ -16,6 +16,8 @@ pub struct Places {
     most_octets: usize,
     octets: AtomicUsize,
     open: Mutex<Vec<Place>>,
+    /// `open` may grow to this length before it has to be searched again.
+    free_below: AtomicUsize,
 }
 
 struct Place {
@@ -60,6 +62,7 @@ impl Places {
             most_octets,
             octets: AtomicUsize::new(0),
             open: Mutex::default(),
+            free_below: AtomicUsize::new(0),
         }
     }
 
@@ -71,9 +74,20 @@ impl Places {
     /// somebody.
     pub fn make_room(&self, source: IpAddr) -> Room {
         let mut open = self.open();
+        if open.len() < self.free_below.load(Ordering::Relaxed) {
+            return Room::Free;
+        }
         open.retain(|place| !place.task.is_finished());
         let unfinished = open.iter().filter(|place| !place.visit.is_busy()).count();
-        if open.len() < self.most && unfinished < MOST_UNFINISHED {
+        let free_below = self
+            .most
+            .min(open.len() + MOST_UNFINISHED.saturating_sub(unfinished));
+        // A finished task keeps its memory until the next search.
+        self.free_below.store(
+            free_below.min(open.len() + open.len() / 16),
+            Ordering::Relaxed,
+        );
+        if open.len() < free_below {
             return Room::Free;
         }
         // Of those that ask for nothing yet, the address with the most of them gives up its oldest one.
