@@ -64,7 +64,7 @@ impl<K: Kind> Queue<K> {
 const GATHERED: Duration = Duration::from_millis(500);
 
 /// Counting visits every pod, so a large cluster gathers changes for longer: ten seconds with 5,000 pods.
-const GATHERED_PER_POD: Duration = Duration::from_millis(2);
+const GATHERED_PER_POD: Duration = Duration::from_millis(4);
 
 /// The namespaces and names of objects.
 type Names = BTreeSet<(String, String)>;

@@ -1,5 +1,6 @@
 //! Tells the agent of a node which of its running pods join and leave.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,14 +55,21 @@ async fn of_node(context: &Context, node: &str, running: &mut Vec<PodName>) -> C
         .find(&Key::Node(node.to_owned()))
         .into_iter();
     let members: Vec<Arc<Pod>> = all.filter(|pod| is_member_on(pod, node)).collect();
-    let lacking = members.iter().filter(|it| !running.contains(&name(it)));
+    let by_uid = members.iter().map(|pod| (pod.metadata.uid.as_deref(), pod));
+    let mut lacking: BTreeMap<_, _> = by_uid.collect();
+    let unknown: Vec<_> = running
+        .iter()
+        .filter(|pod| lacking.remove(&Some(pod.uid.as_str())).is_none())
+        .collect();
     let mut changes = Changes {
-        join: lacking.filter_map(|pod| joining(pod)).collect(),
+        join: lacking
+            .into_values()
+            .filter_map(|pod| joining(pod))
+            .collect(),
         leave: Vec::new(),
     };
-    let known: Vec<PodName> = members.iter().map(|pod| name(pod)).collect();
     let mut deleted = Vec::new();
-    for pod in running.iter().filter(|pod| !known.contains(pod)) {
+    for pod in unknown {
         // The watch may be behind. Only the API server's word ends the encryption.
         let pods: Api<Pod> = Api::namespaced(context.client.clone(), &pod.namespace);
         match pods.get_opt(&pod.name).await {
