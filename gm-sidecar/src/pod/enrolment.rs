@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use crds::enrolment::{
-    ENROL, EnrolAnswer, EnrolRequest, GroupOrigin, GroupReport, MemberReport, WATCH, WatchAnswer,
-    WatchRequest,
+    ENROL, EnrolAnswer, EnrolRequest, GroupOrigin, GroupReport, MOST_WAIT_SECONDS, MemberReport,
+    WATCH, WatchAnswer, WatchRequest,
 };
 use crds::pod as place;
 use gm_core::member::FailureKind;
@@ -30,7 +30,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 const LONGEST_FIRST_PAUSE: Duration = Duration::from_secs(2);
 /// Least time from one request to the next, whatever is answered and by whom.
 const LEAST_PERIOD: Duration = Duration::from_secs(1);
-/// How long the operator is asked to wait for a change: reports are at least this fresh.
+/// A report that has changed is sent within this time.
 const WAIT: Duration = Duration::from_secs(60);
 /// How old a certificate must be before a refusal makes us ask for another one.
 const REFUSED_AGE: Duration = Duration::from_secs(60);
@@ -228,16 +228,33 @@ impl Enrolment {
     }
 
     async fn wait(&mut self) -> Result<Option<Update>, Problem> {
-        let left = self.renew_at.map_or(WAIT, |at| {
+        // A sidecar also looks for a new pre-shared key after each request.
+        let longest = match self.surroundings.on_node {
+            Some(_) => Duration::from_secs(MOST_WAIT_SECONDS.into()),
+            None => WAIT,
+        };
+        let left = self.renew_at.map_or(longest, |at| {
             at.saturating_duration_since(runtime::clock::now())
         });
-        let wait = left.clamp(Duration::from_secs(1), WAIT);
+        let wait = left.clamp(Duration::from_secs(1), longest);
         let request = WatchRequest {
             revision: self.revision.clone(),
             wait_seconds: u32::try_from(wait.as_secs()).unwrap_or(1),
             report: self.report(),
         };
-        let Some(answer) = self.operator.post(WATCH, &request, wait).await? else {
+        let outdated = async {
+            loop {
+                tokio::time::sleep(WAIT).await;
+                if self.report() != request.report || renewal_helps(&self.latest.get(), WAIT) {
+                    break;
+                }
+            }
+        };
+        let answer = tokio::select! {
+            answer = self.operator.post(WATCH, &request, wait) => answer?,
+            () = outdated => None,
+        };
+        let Some(answer) = answer else {
             return Ok(None);
         };
         // A group that was made again may have other authorities.

@@ -22,7 +22,7 @@ use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, Socket, TcpKeepalive, Type};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
@@ -36,6 +36,8 @@ use crate::network;
 const CONNECT: Duration = Duration::from_secs(5);
 /// How long an answer may take beyond what was asked for.
 const ANSWER: Duration = Duration::from_secs(15);
+/// A request can wait for minutes. After this time, the kernel checks whether the operator's node is still there.
+const KEEPALIVE: Duration = Duration::from_secs(30);
 /// Largest answer.
 const LARGEST: usize = 4 << 20;
 /// How many connections a subscriber opens in a row to reach the leader, which is one of the replicas behind the address.
@@ -251,6 +253,11 @@ fn marked(remote: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
     }
     socket.set_nonblocking(true)?;
     socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_keepalive(
+        &TcpKeepalive::new()
+            .with_time(KEEPALIVE)
+            .with_interval(CONNECT),
+    )?;
     Ok(TcpSocket::from_std_stream(socket.into()))
 }
 
