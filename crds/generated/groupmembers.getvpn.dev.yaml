@@ -423,7 +423,8 @@ spec:
                 default: Inherit
                 description: |-
                   `Inherit`: as the group says. `Bidirectional`: send and accept encrypted traffic. `InboundOnly`: accept encrypted
-                  traffic, send unencrypted. `InboundOptional`: send encrypted, also accept unencrypted traffic.
+                  traffic, send unencrypted. `InboundOptional`: send encrypted, also accept unencrypted traffic. If the group has
+                  `migration` and a rule between members, pods get there step by step.
                 enum:
                 - Inherit
                 - Bidirectional
@@ -681,6 +682,16 @@ spec:
                 - Ignore
                 - Enforce
                 type: string
+              outsiders:
+                default: Allow
+                description: |-
+                  Whether pods accept connections from addresses that are not members. `Allow`: yes, unencrypted. `Deny`: only those that
+                  the presets, `bypass`, `bypassPods` or a `Deny` rule allow; this needs a rule between members. Connections that the pods
+                  open are not limited.
+                enum:
+                - Allow
+                - Deny
+                type: string
               placement:
                 default: Sidecar
                 description: |-
@@ -797,7 +808,7 @@ spec:
               conditions:
                 description: |-
                   Ready, InjectionAllowed, Registered, PolicyInSync and VersionCurrent; and while they hold: SidecarTooOld,
-                  MulticastUnavailable, TrafficInClear, NoMatchingPods, Gateway.
+                  MulticastUnavailable, TrafficInClear, NoMatchingPods, Gateway. With `migration` in the group: Migrated, Paused.
                 items:
                   properties:
                     lastTransitionTime:
@@ -842,6 +853,145 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              exposure:
+                description: >-
+                  The flows that are not encrypted, if the group has a rule between members.
+                  `kubectl getvpn exposure` shows them by name.
+                properties:
+                  flows:
+                    description: The flows. Connections from outsiders are the last to be omitted.
+                    items:
+                      description: The unencrypted connections between a workload and one address, to one port.
+                      properties:
+                        direction:
+                          description: "`Inbound`: the peer opened the connections. `Outbound`: the workload did."
+                          enum:
+                          - Inbound
+                          - Outbound
+                          type: string
+                        lastSeenTime:
+                          description: When the client last sent a packet.
+                          format: date-time
+                          type: string
+                        peer:
+                          description: The address of the other end.
+                          maxLength: 45
+                          type: string
+                        port:
+                          description: The server's port, or 0 for a protocol without ports.
+                          format: int32
+                          maximum: 65535
+                          minimum: 0
+                          type: integer
+                        protocolNumber:
+                          description: The number of the IP protocol.
+                          format: int32
+                          maximum: 255
+                          minimum: 0
+                          type: integer
+                        reason:
+                          description: |-
+                            `Outsider`: the peer is no member. `Refused`: the same, and `outsiders: Deny` refuses it. `Migrating`: one end has not
+                            completed its migration. `NoRule`: the peer is a member, but no rule matches. `Exception`: a preset, a bypass or a
+                            `Deny` rule matches.
+                          enum:
+                          - Outsider
+                          - Refused
+                          - Migrating
+                          - NoRule
+                          - Exception
+                          type: string
+                        workload:
+                          description: The name of the workload, or of a pod that has none.
+                          maxLength: 253
+                          type: string
+                      required:
+                      - direction
+                      - lastSeenTime
+                      - peer
+                      - port
+                      - protocolNumber
+                      - reason
+                      - workload
+                      type: object
+                    maxItems: 128
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  omittedFlows:
+                    description: The number of flows that were seen and are not listed.
+                    format: int32
+                    maximum: 2147483647
+                    minimum: 0
+                    type: integer
+                  overflowTime:
+                    description: >-
+                      When a pod last had no room for a flow in its table. The list may then be
+                      incomplete.
+                    format: date-time
+                    type: string
+                  sinceTime:
+                    description: Since when every workload has been observed.
+                    format: date-time
+                    type: string
+                  unobservedPods:
+                    description: The number of member pods that do not report their flows.
+                    format: int32
+                    maximum: 2147483647
+                    minimum: 0
+                    type: integer
+                  updateTime:
+                    description: When this list was made.
+                    format: date-time
+                    type: string
+                required:
+                - sinceTime
+                - updateTime
+                type: object
+              migration:
+                description: The step of the pods under a rule between members, if the group has `migration`.
+                properties:
+                  failure:
+                    description: The failure that holds the migration, or that rolled it back.
+                    maxLength: 8192
+                    type: string
+                  from:
+                    description: >-
+                      A step of a migration. Two pods use the lower one of their steps with each
+                      other.
+                    enum:
+                    - InboundOnly
+                    - InboundOptional
+                    - Bidirectional
+                    - Strict
+                    type: string
+                  lastHandledRetry:
+                    description: |-
+                      A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The migration starts again when the
+                      annotation changes.
+                    maxLength: 64
+                    type: string
+                  sinceTime:
+                    description: When the current step started.
+                    format: date-time
+                    type: string
+                  step:
+                    description: |-
+                      The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: they encrypt, and still accept unencrypted
+                      packets. `Bidirectional`: they drop those. `Strict`: they also refuse connections from outsiders.
+                    enum:
+                    - InboundOnly
+                    - InboundOptional
+                    - Bidirectional
+                    - Strict
+                    type: string
+                  waitingFor:
+                    description: What the migration waits for.
+                    maxLength: 8192
+                    type: string
+                required:
+                - sinceTime
+                - step
+                type: object
               observedGeneration:
                 description: "`metadata.generation` this status was computed for; -1 before the first time."
                 format: int64

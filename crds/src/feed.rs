@@ -6,6 +6,7 @@
 
 mod items;
 mod publisher;
+mod report;
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,8 +14,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-pub use items::{Endpoint, Frontend, Hints, Items, Port, Update};
+pub use items::{Endpoint, Frontend, Hints, Items, Port, Ports, Update};
 pub use publisher::Publisher;
+pub use report::{Flow, Problem, Report};
 
 /// The route of the feed.
 pub const PATH: &str = "/v1/feed";
@@ -38,7 +40,7 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 pub const MAX_RESPONSE_BYTES: u64 = 32 << 20;
 
 /// The maximum length of a [`Request`], in bytes.
-pub const MAX_REQUEST_BYTES: u64 = 1024;
+pub const MAX_REQUEST_BYTES: u64 = 32 << 10;
 
 /// An encoded message with its line break. All subscribers share one copy.
 pub type Line = Arc<[u8]>;
@@ -58,12 +60,18 @@ pub struct Settings {
     pub groups: Vec<Group>,
     /// The pod's namespace.
     pub namespace: String,
+    /// The pod's addresses.
+    pub addresses: Vec<IpAddr>,
     /// The name of the pod's node.
     pub node: String,
     /// The zone of that node.
     pub zone: Option<String>,
     /// The member does not translate an [optional](Frontend::optional) Service that has one of these addresses.
     pub left_to_node: Vec<IpAddr>,
+    /// Whether a migration of the pod is in progress. The member then probes its peers, and reports every second.
+    pub is_migrating: bool,
+    /// Whether the pod refuses connections from outsiders.
+    pub denies_outsiders: bool,
 }
 
 /// A group of a pod.
@@ -103,6 +111,8 @@ pub enum Request {
     Join(Join),
     /// The member of the pod with this UID no longer follows this stream. The pod stays on the roster.
     Leave(String),
+    /// The observations of a pod that has joined. Those that an update causes come before its acknowledgement.
+    Report(Report),
 }
 
 /// A pod that follows a stream.

@@ -29,6 +29,10 @@ pub const MEMBERS: [IpNet; 2] = [
     IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 128),
 ];
 
+/// The source and destination of a `Deny` rule that tells members to accept unencrypted packets during a migration. No packet
+/// has this address, so key servers pass the rule on like any other, and members that do not know it go on dropping.
+pub const ACCEPT_UNENCRYPTED: IpNet = IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(0, 0, 0, 1)), 32);
+
 /// Everything that decides which traffic of a group is protected and how its keys are made and delivered.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]

@@ -34,7 +34,7 @@ pub use translation::{has_legacy_nat, keep_addresses};
 pub(crate) use fragments::{
     are_marked as fragments_are_marked, diversion_mark, mark as fragment_mark,
 };
-pub(crate) use matches::{ROSTER_MARK, selector_match, words};
+pub(crate) use matches::{ROSTER_MARK, selector_match, transport_match, words};
 pub(crate) use ruleset::LINK_CONTROL;
 pub(crate) use translated::mark as translated_mark;
 

@@ -7,6 +7,7 @@
 // `println!` panics when its reader has gone; see `runtime::standard_output`.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
+mod agent_api;
 mod cleanup;
 pub mod cli;
 pub mod clone;
@@ -23,6 +24,7 @@ mod netlink;
 pub mod network;
 mod network_policies;
 pub mod node;
+mod open_connections;
 #[cfg(test)]
 mod own_network;
 pub mod pod;

@@ -2,6 +2,7 @@
 
 pub(crate) mod connections;
 pub(crate) mod elements;
+pub(crate) mod tracked;
 
 use std::io;
 
@@ -10,8 +11,8 @@ use netlink_packet_netfilter::nftables::{NfTablesMessage, TableAttribute, TableM
 use netlink_packet_netfilter::{
     NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
+use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use netlink_sys::{Socket, SocketAddr};
 
 use crate::netlink;
 
@@ -27,10 +28,7 @@ pub(crate) fn send(
 
 /// A socket for questions.
 pub(crate) fn connect() -> io::Result<Socket> {
-    let mut socket = Socket::new(NETLINK_NETFILTER)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
-    Ok(socket)
+    netlink::connect(NETLINK_NETFILTER)
 }
 
 /// Whether the kernel says that there is no such table. That takes microseconds, and a run of `nft` milliseconds.

@@ -6,7 +6,15 @@ use netlink_packet_core::{
     NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload,
     NetlinkSerializable,
 };
-use netlink_sys::{AsyncSocket, Socket, TokioSocket};
+use netlink_sys::{AsyncSocket, Socket, SocketAddr, TokioSocket};
+
+/// Opens a socket for requests, in the network namespace of this thread.
+pub(crate) fn connect(protocol: isize) -> io::Result<Socket> {
+    let mut socket = Socket::new(protocol)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    Ok(socket)
+}
 
 /// A socket on which the kernel tells of what happens in these groups, from now on. Needs a tokio runtime.
 pub(crate) fn subscribe(protocol: isize, groups: &[u32]) -> io::Result<TokioSocket> {

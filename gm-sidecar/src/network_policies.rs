@@ -9,7 +9,9 @@ use crds::services::ServiceProtocol;
 use gm_core::feed::HELLO_PORT;
 use ipnet::IpNet;
 
-use crate::guard::{GuardError, TableFamily, commit, has_table, remove_table, without};
+use crate::guard::{
+    GuardError, ROSTER_MARK, TableFamily, commit, has_table, remove_table, without,
+};
 
 /// Puts `policies` in force in place of those before; with none, nothing is limited.
 /// Errors: [`GuardError`]; what was in force before still is.
@@ -58,10 +60,11 @@ fn ruleset(member: &str, tun_device: &str, policies: &NetworkPolicies) -> String
              \t\t{interface} != \"{tun_device}\" accept\n\t\tct state established,related accept\n"
         );
         if let Some(allowed) = allowed {
-            if chain == "egress" {
-                // The receiving member consumes hellos.
-                let _ = writeln!(text, "\t\tudp dport {HELLO_PORT} udp length 8 accept");
-            }
+            // The receiving member consumes hellos and probes.
+            let _ = writeln!(
+                text,
+                "\t\tudp dport {HELLO_PORT} meta mark {ROSTER_MARK:#x} accept"
+            );
             for allowed in allowed {
                 for ends in ends(allowed, address) {
                     if allowed.ports.is_empty() {

@@ -276,12 +276,14 @@ impl Runner {
     /// Brings packet path and kernel in line with the state machine.
     async fn enforce(&mut self) {
         let mut plan = self.member.traffic_plan();
-        if !self.tables.prepare(&plan) {
+        let rekey_groups = self.join_rekey_groups();
+        let mut control_ports = self.ike.ports();
+        control_ports.extend(rekey_groups.iter().map(SocketAddr::port));
+        if !self.tables.prepare(&plan, control_ports) {
             // Without its roster, a rule between members would match nothing.
             plan.closed = true;
             self.enforce_at = Some(clock::now() + GATHERED);
         }
-        let rekey_groups = self.join_rekey_groups();
         // What is to be encrypted from now on is led to the packet path once that can do it, and unencrypted packets are
         // stopped last; what may go unencrypted from now on is let pass first, and leaves the packet path last. So no packet
         // meets a part that does not want it any more, or not yet.
@@ -306,7 +308,7 @@ impl Runner {
         if !guard_first {
             self.enforcement.set_guard(plan.clone(), &rekey_groups);
         }
-        self.tables.finish(&plan);
+        self.tables.finish(&plan, self.data_path.tun_mtu().into());
         self.judge_groups("keys", "no keys for group", |group| !group.has_keys());
         let waiting = "waiting until running members switch to the new keys of group";
         self.judge_groups("activation", waiting, Membership::awaits_activation);

@@ -1,27 +1,33 @@
 //! The kernel's tables for the roster and for Services. They follow the operator's feed, or a configuration that lists Services.
 
 mod connections;
+mod flows;
+mod monitor;
+mod probes;
 mod roster;
 mod services;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use crds::feed::{Items, Response, Settings};
-use gm_core::feed::{Changes, HELLO_PORT, Replica};
+use crds::v1alpha1::MigrationStep;
+use gm_core::feed::{Changes, Replica};
 use gm_core::member::TrafficPlan;
 use runtime::health::Health;
 use runtime::{clock, lock};
 use tokio::sync::Notify;
 
 use crate::config::Config;
-use crate::guard::{GuardError, TableFamily, has_table, remove_table};
-use crate::netfilter::elements::{Batch, Writer};
-use crate::or_never;
+use crate::guard::{GuardError, TableFamily, remove_table};
+use crate::netfilter::elements::Writer;
+use crate::{open_connections, or_never};
+use flows::Rules;
+use monitor::Monitor;
+use roster::RosterTable;
 use services::ServiceTable;
 
 /// The readiness blocker for tables that could not be written.
@@ -32,7 +38,8 @@ const ROSTER: &str = "roster";
 /// Removes the tables of `member`, if there are any.
 pub(crate) fn remove(member: &str) -> Result<(), GuardError> {
     remove_table(TableFamily::Inet, &services::name(member))?;
-    remove_table(TableFamily::Inet, &roster::name(member))
+    remove_table(TableFamily::Inet, &roster::name(member))?;
+    open_connections::release(member)
 }
 
 /// The tables of one member. The runner and the subscriptions to the feed share them.
@@ -43,9 +50,21 @@ pub struct Tables {
     changed: Arc<Notify>,
 }
 
+/// The pod of a member.
+#[derive(Default)]
+pub(crate) struct Pod {
+    /// `NAMESPACE/NAME`. Session affinity hashes it to spread the clients over the endpoints.
+    pub(crate) name: String,
+    /// The UID, if an agent runs the member.
+    pub(crate) uid_on_node: Option<String>,
+    /// Whether the pod has been running without a member until now.
+    pub(crate) is_joining: bool,
+}
+
 #[derive(Default)]
 struct State {
-    seed: String,
+    pod: Pod,
+    monitor: Monitor,
     /// `None` if the member has no feed.
     settings: Option<Settings>,
     replicas: BTreeMap<u32, Replica>,
@@ -53,30 +72,30 @@ struct State {
     configured: Items,
     /// The groups that have a rule between members.
     active: BTreeSet<u32>,
-    /// Whether hellos would be encrypted.
+    /// Whether hellos and probes would be encrypted.
     can_send: bool,
+    /// The size of probes, with their IP header.
+    mtu: usize,
     /// `None` until the member starts. Before that, another process may own the tables.
     kernel: Option<Kernel>,
 }
 
 struct Kernel {
+    member: String,
     health: Health,
     device: String,
     mark: u32,
     writer: Writer,
     services: ServiceTable,
-    roster_table: String,
-    /// The chains of the roster's table. `None` if there is no table, or if it comes from an earlier process.
-    chains: Option<String>,
-    /// Whether the roster's table is up to date.
-    roster_is_current: bool,
+    roster: RosterTable,
+    /// Whether [`open_connections::track`] has run.
+    is_tracking: bool,
 }
 
 impl Tables {
-    /// `seed` distinguishes this pod from others, so that session affinity spreads the clients over the endpoints.
-    pub(crate) fn new(seed: String) -> Self {
+    pub(crate) fn new(pod: Pod) -> Self {
         let tables = Self::default();
-        tables.state().seed = seed;
+        tables.state().pod = pod;
         tables
     }
 
@@ -109,8 +128,22 @@ impl Tables {
         }
         // `verify` retries after an error.
         let _ = self.modify(|state| {
-            for group in settings.iter().flat_map(|it| &it.groups) {
-                state.replicas.entry(group.group_id).or_default();
+            if let Some(settings) = &settings {
+                let step = match std::mem::take(&mut state.pod.is_joining) {
+                    true => MigrationStep::InboundOnly,
+                    false => MigrationStep::Bidirectional,
+                };
+                for group in &settings.groups {
+                    let replica = state.replicas.entry(group.group_id);
+                    replica.or_insert_with(|| Replica::new(&settings.addresses, step));
+                }
+                if let Some(rules) = state
+                    .kernel
+                    .as_mut()
+                    .and_then(|it| it.roster.rules.as_mut())
+                {
+                    rules.denies_outsiders = settings.denies_outsiders;
+                }
             }
             state.settings = settings;
             state.remove_unused();
@@ -154,23 +187,26 @@ impl Tables {
 
     /// Takes over the kernel's tables.
     pub(crate) fn start(&self, config: &Config, health: Health) -> Result<(), GuardError> {
-        let (roster_table, mark) = (roster::name(&config.name), config.network.mark);
+        let (roster, mark) = (RosterTable::new(&config.name), config.network.mark);
         self.modify(|state| {
             // The rules of the previous process use its table until there is a plan.
-            if has_table(TableFamily::Inet, &roster_table) {
+            if roster.exists() {
                 state.active = state.replicas.keys().copied().collect();
             }
             state.configured = Items::from(&config.services);
-            state.kernel = Some(Kernel {
+            let kernel = state.kernel.insert(Kernel {
+                member: config.name.clone(),
                 health,
                 device: config.tun_device.clone(),
                 mark,
                 writer: Writer::default(),
-                services: ServiceTable::new(&config.name, mark, state.seed.clone()),
-                roster_table,
-                chains: None,
-                roster_is_current: false,
+                services: ServiceTable::new(&config.name, mark, state.pod.name.clone()),
+                roster,
+                is_tracking: false,
             });
+            if config.network_policies.is_some() {
+                kernel.track_connections();
+            }
             Changes::everything()
         })
     }
@@ -187,7 +223,7 @@ impl Tables {
     }
 
     /// Installs the rosters that `plan` needs. Returns `false` if that is not possible: the member must then stay closed.
-    pub(crate) fn prepare(&self, plan: &TrafficPlan) -> bool {
+    pub(crate) fn prepare(&self, plan: &TrafficPlan, control_ports: Vec<u16>) -> bool {
         let groups: BTreeSet<u32> = plan.roster_groups().collect();
         if groups.is_empty() {
             return true;
@@ -195,10 +231,21 @@ impl Tables {
         let _ = self.modify(|state| {
             let is_new = !groups.is_subset(&state.active);
             state.active.extend(&groups);
+            // The routes for a new roster come later.
+            state.can_send &= !is_new;
             if let Some(kernel) = &mut state.kernel {
-                let chains = Some(roster::chains(plan, &kernel.device, kernel.mark));
-                kernel.roster_is_current &= !is_new && kernel.chains == chains;
-                kernel.chains = chains;
+                let rules = Some(Rules {
+                    plan: plan.clone(),
+                    device: kernel.device.clone(),
+                    own_mark: kernel.mark,
+                    control_ports,
+                    denies_outsiders: state
+                        .settings
+                        .as_ref()
+                        .is_some_and(|it| it.denies_outsiders),
+                });
+                kernel.roster.is_current &= !is_new && kernel.roster.rules == rules;
+                kernel.roster.rules = rules;
             }
             Changes::default()
         });
@@ -210,15 +257,15 @@ impl Tables {
                 .is_some_and(|it| it.items().is_some())
         };
         groups.iter().all(has_snapshot)
-            && state.kernel.as_ref().is_some_and(|it| it.roster_is_current)
+            && state.kernel.as_ref().is_some_and(|it| it.roster.is_current)
     }
 
-    /// Removes the rosters that `plan` does not need, after it has taken effect.
-    pub(crate) fn finish(&self, plan: &TrafficPlan) {
+    /// Removes the rosters that `plan` does not need, after it has taken effect. `mtu` is that of the TUN device.
+    pub(crate) fn finish(&self, plan: &TrafficPlan, mtu: usize) {
         let groups: BTreeSet<u32> = plan.roster_groups().collect();
         // `verify` retries after an error.
         let _ = self.modify(|state| {
-            state.can_send = !plan.closed;
+            (state.can_send, state.mtu) = (!plan.closed, mtu);
             if state.active == groups {
                 return Changes::default();
             }
@@ -233,8 +280,7 @@ impl Tables {
         let _ = self.modify(|state| {
             if let Some(kernel) = &mut state.kernel {
                 kernel.services.verify();
-                kernel.roster_is_current &=
-                    state.active.is_empty() || has_table(TableFamily::Inet, &kernel.roster_table);
+                kernel.roster.is_current &= state.active.is_empty() || kernel.roster.exists();
             }
             Changes::default()
         });
@@ -290,7 +336,7 @@ impl State {
         for (id, replica) in &mut self.replicas {
             changes.members.extend(replica.expire(now).members);
             if self.can_send && self.active.contains(id) {
-                send_hellos(&replica.hellos(now));
+                probes::send_hellos(&replica.hellos(now));
             }
         }
         changes
@@ -323,74 +369,42 @@ impl State {
             ),
             None => kernel.health.unblock(ROSTER),
         }
-        // The roster comes first, so that no Service leads to a member that is not on it yet.
-        let roster = kernel.write_roster(&active, changes);
         let sources = followed
             .iter()
             .filter_map(|id| self.replicas.get(id)?.items());
         let sources: Vec<&Items> = sources.chain([&self.configured]).collect();
         let default = Settings::default();
         let settings = self.settings.as_ref().unwrap_or(&default);
-        let result = roster.and(kernel.services.update(
-            &mut kernel.writer,
-            &sources,
-            settings,
-            changes,
-        ));
+        if !active.is_empty() || sources.iter().any(|it| !it.ports.is_empty()) {
+            kernel.track_connections();
+        }
+        // The roster comes first, so that no Service leads to a member that is not on it yet.
+        let roster = kernel.roster.update(&mut kernel.writer, &active, changes);
+        let services = kernel
+            .services
+            .update(&mut kernel.writer, &sources, settings, changes);
+        let result = roster.and_then(|new_steps| Ok(services? || new_steps));
         match &result {
-            Ok(()) => kernel.health.unblock(TABLES),
+            Ok(_) => kernel.health.unblock(TABLES),
             Err(error) => {
                 tracing::error!(%error, "cannot update the roster or the translation of Services; retrying");
                 kernel.health.block(TABLES, error.to_string());
             }
         }
-        result
-    }
-}
-
-impl Kernel {
-    fn write_roster(&mut self, active: &[&Replica], changes: &Changes) -> Result<(), GuardError> {
-        let is_current = std::mem::take(&mut self.roster_is_current) && !changes.everything;
-        if active.is_empty() {
-            self.chains = None;
-            if !is_current {
-                remove_table(TableFamily::Inet, &self.roster_table)?;
-            }
-        } else {
-            let mut batch = Batch::default();
-            for &address in &changes.members {
-                roster::change(
-                    &mut batch,
-                    address,
-                    active.iter().any(|it| it.contains(address)),
-                );
-            }
-            if !is_current || self.writer.commit(&self.roster_table, batch).is_err() {
-                let members = active.iter().flat_map(|it| it.members());
-                roster::install(&self.roster_table, self.chains.as_deref(), members)?;
-            }
+        if (result? || changes.everything) && self.settings.is_some() {
+            self.adopt_connections();
+            self.update_report(true);
         }
-        self.roster_is_current = true;
         Ok(())
     }
 }
 
-/// Sends an empty datagram to each address. The addresses are on the roster, so the datagrams are encrypted.
-fn send_hellos(addresses: &[IpAddr]) {
-    for same in addresses.chunk_by(|a, b| a.is_ipv4() == b.is_ipv4()) {
-        let local: IpAddr = match same.first() {
-            Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
-            _ => Ipv4Addr::UNSPECIFIED.into(),
-        };
-        let socket =
-            UdpSocket::bind((local, 0)).and_then(|it| it.set_nonblocking(true).map(|()| it));
-        for address in same {
-            let sent = socket
-                .as_ref()
-                .map(|it| it.send_to(&[], (*address, HELLO_PORT)));
-            if !matches!(sent, Ok(Ok(_))) {
-                tracing::debug!(%address, ?sent, "cannot send a hello");
-            }
+impl Kernel {
+    fn track_connections(&mut self) {
+        if !std::mem::replace(&mut self.is_tracking, true)
+            && let Err(error) = open_connections::track(&self.member)
+        {
+            tracing::warn!(%error, "cannot track the connections that are already open; they may be reset");
         }
     }
 }

@@ -1,9 +1,10 @@
 //! What every part of the operator shares.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex};
 
 use kube::Client;
+use operator_core::feed::Topic;
 use runtime::health::Health;
 use tokio::task::JoinSet;
 
@@ -30,6 +31,8 @@ pub struct Context {
     pub unmarked: Unmarked,
     /// What members said about themselves.
     pub reports: Reports,
+    /// The feeds that this replica serves as the leader, by `NAMESPACE/NAME` of the group.
+    pub topics: Arc<Mutex<BTreeMap<String, Topic>>>,
     /// GroupMembers, by `metadata.uid`, for which this replica issued certificates of gateways, until their status says so.
     pub gateways: Arc<Mutex<HashSet<String>>>,
     pub authorities: Authorities,
@@ -56,6 +59,7 @@ impl Context {
             judgements: Judgements::default(),
             unmarked: Unmarked::default(),
             reports: Reports::default(),
+            topics: Arc::default(),
             gateways: Arc::default(),
             authorities: Authorities::new(client.clone(), &arguments.namespace),
             events: Events::new(client.clone(), &arguments.pod_name),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex};
 
 use crds::policy::GroupPolicy;
-use crds::v1alpha1::GetVpnGroup;
+use crds::v1alpha1::{GetVpnGroup, MigrationStep};
 use operator_core::injection::Catalog;
 use operator_core::namespace::{self, Judgement};
 use operator_core::policy::{self, BuildError};
@@ -80,6 +80,8 @@ struct Told {
     formations_lost: i64,
     /// How many GroupMembers are those of gateways.
     gateways: usize,
+    /// The step of each GroupMember that has one, and where its migration started.
+    steps: BTreeMap<Option<String>, (MigrationStep, Option<MigrationStep>)>,
     /// The groups of other namespaces that allow this one, each with the number of changes to groups and SecurityAssociations
     /// in its namespace.
     shared: Vec<(String, u64)>,
@@ -104,6 +106,14 @@ impl Told {
         let shared = sharing::groups_for(stores, namespace, &members);
         Self {
             shared: shared.into_iter().map(changes).collect(),
+            steps: members
+                .iter()
+                .filter_map(|member| {
+                    member
+                        .migration()
+                        .map(|it| (member.metadata.name.clone(), (it.step, it.from)))
+                })
+                .collect(),
             formations_lost: groups.iter().filter_map(lost).sum(),
             gateways: members.iter().filter(|member| is_gateway(member)).count(),
         }

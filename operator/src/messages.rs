@@ -8,6 +8,7 @@ use runtime::message::Severity::{Info, Warning};
 pub(crate) fn of(reason: Reason) -> &'static Message {
     match reason {
         Reason::GroupStalled => &GROUP_STALLED,
+        Reason::MigrationFailed => &MIGRATION_FAILED,
         Reason::NotInjected => &NOT_INJECTED,
         Reason::PolicyRejected => &POLICY_REJECTED,
         Reason::PrimaryElected => &PRIMARY_ELECTED,
@@ -62,6 +63,14 @@ runtime::messages! {
                  encrypts](../how-to/troubleshoot.md#pods-that-no-rule-encrypts).",
         cisco: "",
         kubernetes: "condition `TrafficInClear` of the GroupMember",
+    }
+    MIGRATION_FAILED {
+        code: "MigrationFailed",
+        severity: Warning,
+        text: "pods failed after they started to encrypt",
+        advice: "The Event names them. See [when a step fails](../how-to/migrate-from-clear.md#when-a-step-fails).",
+        cisco: "",
+        kubernetes: "conditions `Migrated` and `Stalled` of the GroupMember",
     }
     RESOURCE_REFUSED {
         code: "ResourceRefused",

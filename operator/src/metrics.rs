@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use crds::v1alpha1::ExposureReason::{Exception, Migrating, NoRule, Outsider, Refused};
+use crds::v1alpha1::{FlowDirection, GroupMember};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -53,6 +55,16 @@ pub struct EnrolmentLabel {
     pub outcome: &'static str,
 }
 
+/// A kind of unencrypted flow.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct FlowLabel {
+    direction: String,
+    reason: String,
+}
+
+/// A flow counts for this long after its last packet.
+const RECENT_SECONDS: i64 = 300;
+
 /// All figures; clones share them.
 #[derive(Clone, Debug)]
 pub struct Metrics {
@@ -73,6 +85,7 @@ pub struct Metrics {
     /// How long the webhook took.
     pub injection_seconds: Histogram,
     pub enrolments: Family<EnrolmentLabel, Counter>,
+    unencrypted_flows: Family<FlowLabel, Gauge>,
 }
 
 impl Metrics {
@@ -93,6 +106,7 @@ impl Metrics {
             injections: Family::default(),
             injection_seconds: Histogram::new(exponential_buckets(0.000_1, 2.0, 14)),
             enrolments: Family::default(),
+            unencrypted_flows: Family::default(),
         };
         metrics.begin_with_zeros();
         registry.register(
@@ -150,14 +164,48 @@ impl Metrics {
             "Steps taken with key servers",
             metrics.steps.clone(),
         );
+        registry.register(
+            "unencrypted_flows",
+            "Unencrypted flows of the last five minutes in the status of GroupMembers, by direction and reason",
+            metrics.unencrypted_flows.clone(),
+        );
         registry.register("build", "What runs", Info::new(runtime::version::labels()));
         registry.register_collector(Box::new(Counts(messages::ALL)));
         more(&mut registry);
         (metrics, Arc::new(registry))
     }
 
+    /// Counts the recent flows in the status of `members`.
+    pub(crate) fn count_flows(&self, members: &[Arc<GroupMember>]) {
+        let exposures = members
+            .iter()
+            .filter_map(|it| it.status.as_ref()?.exposure.as_ref());
+        let recent = exposures.flat_map(|it| {
+            let since = it.update_time.0.as_second() - RECENT_SECONDS;
+            it.flows
+                .iter()
+                .filter(move |flow| flow.last_seen_time.0.as_second() >= since)
+        });
+        for direction in [FlowDirection::Inbound, FlowDirection::Outbound] {
+            for reason in [Outsider, Refused, Migrating, NoRule, Exception] {
+                let count = recent
+                    .clone()
+                    .filter(|it| (it.direction, it.reason) == (direction, reason))
+                    .count();
+                let label = FlowLabel {
+                    direction: format!("{direction:?}"),
+                    reason: format!("{reason:?}"),
+                };
+                self.unencrypted_flows
+                    .get_or_create(&label)
+                    .set(i64::try_from(count).unwrap_or(i64::MAX));
+            }
+        }
+    }
+
     /// Nobody sees the first event of a figure that begins with it.
     fn begin_with_zeros(&self) {
+        self.count_flows(&[]);
         for kind in KINDS {
             for outcome in std::iter::once("Success").chain(Error::REASONS) {
                 drop(

@@ -69,6 +69,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let mut servers = JoinSet::new();
     let (metrics, registry) = Metrics::new(|_| {});
     let context = Context::start(client, arguments, health.clone(), metrics, &mut tasks);
+    tasks.spawn(count_flows(context.clone()));
     servers.spawn(runtime::observability::serve(
         listener,
         health.clone(),
@@ -145,6 +146,14 @@ async fn bind(flag: &str, address: SocketAddr) -> anyhow::Result<TcpListener> {
     TcpListener::bind(address)
         .await
         .with_context(|| format!("{flag} {address}"))
+}
+
+/// Keeps the metric of unencrypted flows up to date. Never returns.
+async fn count_flows(context: Context) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        context.metrics.count_flows(&context.stores.members.all());
+    }
 }
 
 /// Starts the webhook and the enrolment endpoint. Every replica has them. Returns what the leader needs to serve the feeds.

@@ -9,8 +9,9 @@ use crds::node_member::PodName;
 use operator_core::group_member::pods::MemberPod;
 use tokio::sync::broadcast;
 
-/// A report older than this says nothing any more. Members report at least every minute, each time to any of the replicas.
-const AGE: Duration = Duration::from_secs(600);
+/// A report older than this says nothing any more. Members report to any of the replicas: every minute, or five
+/// minutes after they have reached the leader.
+const AGE: Duration = Duration::from_secs(900);
 
 #[derive(Debug, Default)]
 struct Latest {
@@ -24,7 +25,7 @@ struct Latest {
 #[derive(Clone, Debug)]
 pub struct Reports {
     latest: Arc<RwLock<Latest>>,
-    changed: broadcast::Sender<PodName>,
+    changed: broadcast::Sender<(String, String)>,
 }
 
 impl Default for Reports {
@@ -40,9 +41,14 @@ impl Reports {
     /// Remembers `report`. Tells listeners only when it differs from the one before.
     pub fn put(&self, pod: PodName, report: MemberReport) {
         if self.remember(pod.clone(), report, runtime::clock::now()) {
-            // Nobody listens while this replica does not lead.
-            let _ = self.changed.send(pod);
+            self.notify((pod.namespace, pod.name));
         }
+    }
+
+    /// Tells listeners that the pod with this namespace and name has reported something new.
+    pub fn notify(&self, pod: (String, String)) {
+        // Only the leader listens.
+        let _ = self.changed.send(pod);
     }
 
     /// Whether `report` differs from the one before. Pods that are gone report no more, and are forgotten with what is
@@ -75,8 +81,8 @@ impl Reports {
         })
     }
 
-    /// Pods whose report changed from now on. A listener that falls behind by 1024 is told so.
-    pub fn changes(&self) -> broadcast::Receiver<PodName> {
+    /// Namespaces and names of the pods whose report changed from now on. A listener that falls behind by 1024 is told so.
+    pub fn changes(&self) -> broadcast::Receiver<(String, String)> {
         self.changed.subscribe()
     }
 }
@@ -99,7 +105,10 @@ mod tests {
         let mut changes = reports.changes();
         reports.put(pod("web-0"), MemberReport::default());
         reports.put(pod("web-0"), MemberReport::default());
-        assert_eq!(changes.try_recv().ok(), Some(pod("web-0")));
+        assert_eq!(
+            changes.try_recv().ok(),
+            Some(("wan".to_owned(), "web-0".to_owned()))
+        );
         assert!(changes.try_recv().is_err());
         assert!(reports.get(&pod("web-0")).is_some());
     }

@@ -57,14 +57,29 @@ pub(crate) fn members_of(
     members
 }
 
+/// Returns the GroupMembers that name a group, in the namespaces that it allows.
+pub(crate) fn allowed_members(stores: &Stores, group: &GetVpnGroup) -> Vec<Arc<GroupMember>> {
+    let mut members = members_of(stores, |key| key == GroupKey::of(group));
+    members.retain(|it| {
+        allows(
+            stores,
+            group,
+            it.metadata.namespace.as_deref().unwrap_or_default(),
+        )
+    });
+    members
+}
+
 /// Returns the namespaces that take part in a group: its own, and the allowed ones with a GroupMember that names it.
 pub(crate) fn namespaces(stores: &Stores, group: &GetVpnGroup) -> BTreeSet<String> {
     let key = GroupKey::of(group);
     let mut namespaces = BTreeSet::new();
     if group.spec.allowed_namespaces.is_some() {
-        let members = members_of(stores, |group| group == key);
-        namespaces.extend(members.iter().filter_map(|member| member.namespace()));
-        namespaces.retain(|namespace| allows(stores, group, namespace));
+        namespaces.extend(
+            allowed_members(stores, group)
+                .iter()
+                .filter_map(|it| it.namespace()),
+        );
     }
     namespaces.insert(key.namespace.to_owned());
     namespaces

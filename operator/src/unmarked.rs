@@ -16,6 +16,8 @@ use crate::error::{Doing as _, Error};
 
 /// How long an answer is good. A change of a group has each of its GroupMembers look, and there may be a thousand.
 const FRESH: Duration = Duration::from_secs(2);
+/// The same if there are no such pods, and a watch would report one.
+const FRESH_IF_NONE: Duration = Duration::from_secs(120);
 
 /// Field selector of [`Pods::alive`].
 const ALIVE: &str = "status.phase!=Succeeded,status.phase!=Failed";
@@ -39,7 +41,13 @@ type Answer = Arc<OnceCell<Arc<Pods>>>;
 pub struct Unmarked(Arc<Mutex<HashMap<String, Answer>>>);
 
 impl Unmarked {
-    pub async fn within(&self, client: &Client, namespace: &str) -> Result<Arc<Pods>, Error> {
+    /// With `is_watched`, the caller calls [`Self::forget`] whenever such a pod appears.
+    pub async fn within(
+        &self,
+        client: &Client,
+        namespace: &str,
+        is_watched: bool,
+    ) -> Result<Arc<Pods>, Error> {
         let answer = Arc::clone(lock(&self.0).entry(namespace.to_owned()).or_default());
         let ask = async || {
             let (alive, ended) = tokio::try_join!(
@@ -47,8 +55,13 @@ impl Unmarked {
                 list(client, namespace, ENDED)
             )?;
             let (own, namespace) = (self.clone(), namespace.to_owned());
+            let fresh = if is_watched && alive.is_empty() {
+                FRESH_IF_NONE
+            } else {
+                FRESH
+            };
             tokio::spawn(async move {
-                tokio::time::sleep(FRESH).await;
+                tokio::time::sleep(fresh).await;
                 own.forget(&namespace);
             });
             Ok(Arc::new(Pods { alive, ended }))
@@ -60,6 +73,16 @@ impl Unmarked {
     pub fn forget(&self, namespace: &str) {
         lock(&self.0).remove(namespace);
     }
+}
+
+/// Lists the pods without a role that run in a network of their own.
+pub(crate) async fn running(client: &Client, namespace: &str) -> Result<Vec<ObjectMeta>, Error> {
+    list(
+        client,
+        namespace,
+        "status.phase=Running,spec.hostNetwork=false",
+    )
+    .await
 }
 
 async fn list(client: &Client, namespace: &str, fields: &str) -> Result<Vec<ObjectMeta>, Error> {
@@ -113,7 +136,7 @@ mod tests {
         };
         let client = Client::new(Router::<()>::new().fallback(pods), "default");
         let unmarked = Unmarked::default();
-        let ask = || unmarked.within(&client, "wan");
+        let ask = || unmarked.within(&client, "wan", false);
         for answer in join_all((0..1_000).map(|_| ask())).await {
             let answer = answer.expect("an answer");
             assert_eq!(answer.alive[0].name.as_deref(), Some("!getvpn.dev/role"));
@@ -121,7 +144,10 @@ mod tests {
             assert_eq!(annotations.map(BTreeMap::len), Some(1));
         }
         assert_eq!(questions.load(Ordering::Relaxed), 2);
-        unmarked.within(&client, "lan").await.expect("another one");
+        unmarked
+            .within(&client, "lan", false)
+            .await
+            .expect("another one");
         assert_eq!(questions.load(Ordering::Relaxed), 4);
     }
 }

@@ -490,3 +490,22 @@ tests:
               summary: The operator writes 10 statuses a second
               description: It should write only what changed. The API server pays for it.
               runbook_url: RUNBOOKS/status-write-storm.md
+
+  - name: a migration that does not complete is reported, and traffic with outsiders is not
+    interval: 1m
+    input_series:
+      - series: getvpn_operator_unencrypted_flows{direction="Outbound", reason="Migrating"}
+        values: "0+0x60 4+0x140"
+      - series: getvpn_operator_unencrypted_flows{direction="Outbound", reason="Outsider"}
+        values: "9+0x200"
+    alert_rule_test:
+      - eval_time: 150m
+        alertname: GetVpnMembersUnencrypted
+      - eval_time: 190m
+        alertname: GetVpnMembersUnencrypted
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: 4 flows between members are still unencrypted
+              description: A migration waits, is paused, or was rolled back.
+              runbook_url: RUNBOOKS/members-unencrypted.md

@@ -217,3 +217,12 @@ groups:
           summary: The operator writes {{ $value | humanize }} statuses a second
           description: It should write only what changed. The API server pays for it.
           runbook_url: RUNBOOKS/status-write-storm.md
+      - alert: GetVpnMembersUnencrypted
+        expr: max(getvpn_operator_unencrypted_flows{direction="Outbound", reason="Migrating"}) > 0
+        for: 2h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} flows between members are still unencrypted"
+          description: A migration waits, is paused, or was rolled back.
+          runbook_url: RUNBOOKS/members-unencrypted.md

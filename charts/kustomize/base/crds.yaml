@@ -866,6 +866,69 @@ spec:
                 - fieldPath: .groupRef.namespace
                   message: "may not be set: this object must be in the namespace of the group that it names"
                   rule: "!has(self.groupRef.__namespace__)"
+              migration:
+                description: |-
+                  Lets the operator start and stop encryption in steps that lose no traffic. The `direction` of the group and of its
+                  GroupMembers is then the goal. Traffic that flows already stays unencrypted until its members are ready.
+                properties:
+                  holdSeconds:
+                    default: 30
+                    description: >-
+                      Seconds for which the operator watches members before they start to drop
+                      unencrypted packets.
+                    format: int32
+                    maximum: 3600
+                    minimum: 1
+                    type: integer
+                  mode:
+                    default: Automatic
+                    description: "`Automatic`: the operator takes each step as soon as it can. `Paused`: it takes no step towards more encryption."
+                    enum:
+                    - Automatic
+                    - Paused
+                    type: string
+                  onFailure:
+                    default: RollBack
+                    description: |-
+                      What happens if members fail during that time. `RollBack`: they send unencrypted again until you retry. `Hold`: they
+                      stay at their step until the failure is gone.
+                    enum:
+                    - RollBack
+                    - Hold
+                    type: string
+                  openConnections:
+                    default: Wait
+                    description: |-
+                      What happens if a member cannot take over an open connection to a Service. `Wait`: the step waits until the connection
+                      ends. `Reset`: the step goes ahead and breaks the connection.
+                    enum:
+                    - Wait
+                    - Reset
+                    type: string
+                  waves:
+                    description: |-
+                      The order in which namespaces start to encrypt under a rule between members. A wave starts when the earlier ones are
+                      complete. Namespaces that are not listed form the last wave.
+                    items:
+                      description: Namespaces that migrate at the same time.
+                      properties:
+                        namespaces:
+                          description: Names of namespaces.
+                          items:
+                            maxLength: 63
+                            minLength: 1
+                            type: string
+                          maxItems: 1000
+                          minItems: 1
+                          type: array
+                          x-kubernetes-list-type: set
+                      required:
+                      - namespaces
+                      type: object
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-type: atomic
+                type: object
               multicastDelivery:
                 default: Multicast
                 description: |-
@@ -1356,6 +1419,11 @@ spec:
             - fieldPath: .registration.gdoi.mode
               message: "`registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey' or `authentication.certificate.issuer` is 'Secret'"
               rule: "!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled' || self.authentication.mode == 'PreSharedKey' || (has(self.authentication.certificate) && self.authentication.certificate.issuer == 'Secret')"
+            - fieldPath: .migration
+              message: >-
+                may not be set with `externalKeyServers` or `registration.gdoi`; change
+                `direction` by hand
+              rule: "!has(self.migration) || (!has(self.externalKeyServers) && (!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled'))"
             - fieldPath: .allowedNamespaces
               message: >-
                 other namespaces can be allowed only when `authentication.mode` is
@@ -1367,7 +1435,7 @@ spec:
             description: What is. Written by the operator only.
             properties:
               conditions:
-                description: "Ready, KeyServersAvailable, PolicyAccepted, SigningKeyReady, KeysCurrent; and while they hold: Reconciling, Stalled, Paused, MembersAhead, PodsLeftBehind, SecurityReduced."
+                description: "Ready, KeyServersAvailable, PolicyAccepted, SigningKeyReady, KeysCurrent; and while they hold: Reconciling, Stalled, Paused, MembersAhead, PodsLeftBehind, SecurityReduced. With `migration`: Migrated."
                 items:
                   properties:
                     lastTransitionTime:
@@ -1604,6 +1672,53 @@ spec:
                     description: Registered of expected, such as `12/12`.
                     maxLength: 32
                     type: string
+                type: object
+              migration:
+                description: >-
+                  The step of the rules with networks, if the group has `migration`. All members
+                  take it together.
+                properties:
+                  failure:
+                    description: The failure that holds the migration, or that rolled it back.
+                    maxLength: 8192
+                    type: string
+                  from:
+                    description: >-
+                      A step of a migration. Two pods use the lower one of their steps with each
+                      other.
+                    enum:
+                    - InboundOnly
+                    - InboundOptional
+                    - Bidirectional
+                    - Strict
+                    type: string
+                  lastHandledRetry:
+                    description: |-
+                      A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The migration starts again when the
+                      annotation changes.
+                    maxLength: 64
+                    type: string
+                  sinceTime:
+                    description: When the current step started.
+                    format: date-time
+                    type: string
+                  step:
+                    description: |-
+                      The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: they encrypt, and still accept unencrypted
+                      packets. `Bidirectional`: they drop those. `Strict`: they also refuse connections from outsiders.
+                    enum:
+                    - InboundOnly
+                    - InboundOptional
+                    - Bidirectional
+                    - Strict
+                    type: string
+                  waitingFor:
+                    description: What the migration waits for.
+                    maxLength: 8192
+                    type: string
+                required:
+                - sinceTime
+                - step
                 type: object
               namespaces:
                 description: |-
@@ -2172,7 +2287,8 @@ spec:
                 default: Inherit
                 description: |-
                   `Inherit`: as the group says. `Bidirectional`: send and accept encrypted traffic. `InboundOnly`: accept encrypted
-                  traffic, send unencrypted. `InboundOptional`: send encrypted, also accept unencrypted traffic.
+                  traffic, send unencrypted. `InboundOptional`: send encrypted, also accept unencrypted traffic. If the group has
+                  `migration` and a rule between members, pods get there step by step.
                 enum:
                 - Inherit
                 - Bidirectional
@@ -2430,6 +2546,16 @@ spec:
                 - Ignore
                 - Enforce
                 type: string
+              outsiders:
+                default: Allow
+                description: |-
+                  Whether pods accept connections from addresses that are not members. `Allow`: yes, unencrypted. `Deny`: only those that
+                  the presets, `bypass`, `bypassPods` or a `Deny` rule allow; this needs a rule between members. Connections that the pods
+                  open are not limited.
+                enum:
+                - Allow
+                - Deny
+                type: string
               placement:
                 default: Sidecar
                 description: |-
@@ -2546,7 +2672,7 @@ spec:
               conditions:
                 description: |-
                   Ready, InjectionAllowed, Registered, PolicyInSync and VersionCurrent; and while they hold: SidecarTooOld,
-                  MulticastUnavailable, TrafficInClear, NoMatchingPods, Gateway.
+                  MulticastUnavailable, TrafficInClear, NoMatchingPods, Gateway. With `migration` in the group: Migrated, Paused.
                 items:
                   properties:
                     lastTransitionTime:
@@ -2591,6 +2717,145 @@ spec:
                 x-kubernetes-list-map-keys:
                 - type
                 x-kubernetes-list-type: map
+              exposure:
+                description: >-
+                  The flows that are not encrypted, if the group has a rule between members.
+                  `kubectl getvpn exposure` shows them by name.
+                properties:
+                  flows:
+                    description: The flows. Connections from outsiders are the last to be omitted.
+                    items:
+                      description: The unencrypted connections between a workload and one address, to one port.
+                      properties:
+                        direction:
+                          description: "`Inbound`: the peer opened the connections. `Outbound`: the workload did."
+                          enum:
+                          - Inbound
+                          - Outbound
+                          type: string
+                        lastSeenTime:
+                          description: When the client last sent a packet.
+                          format: date-time
+                          type: string
+                        peer:
+                          description: The address of the other end.
+                          maxLength: 45
+                          type: string
+                        port:
+                          description: The server's port, or 0 for a protocol without ports.
+                          format: int32
+                          maximum: 65535
+                          minimum: 0
+                          type: integer
+                        protocolNumber:
+                          description: The number of the IP protocol.
+                          format: int32
+                          maximum: 255
+                          minimum: 0
+                          type: integer
+                        reason:
+                          description: |-
+                            `Outsider`: the peer is no member. `Refused`: the same, and `outsiders: Deny` refuses it. `Migrating`: one end has not
+                            completed its migration. `NoRule`: the peer is a member, but no rule matches. `Exception`: a preset, a bypass or a
+                            `Deny` rule matches.
+                          enum:
+                          - Outsider
+                          - Refused
+                          - Migrating
+                          - NoRule
+                          - Exception
+                          type: string
+                        workload:
+                          description: The name of the workload, or of a pod that has none.
+                          maxLength: 253
+                          type: string
+                      required:
+                      - direction
+                      - lastSeenTime
+                      - peer
+                      - port
+                      - protocolNumber
+                      - reason
+                      - workload
+                      type: object
+                    maxItems: 128
+                    type: array
+                    x-kubernetes-list-type: atomic
+                  omittedFlows:
+                    description: The number of flows that were seen and are not listed.
+                    format: int32
+                    maximum: 2147483647
+                    minimum: 0
+                    type: integer
+                  overflowTime:
+                    description: >-
+                      When a pod last had no room for a flow in its table. The list may then be
+                      incomplete.
+                    format: date-time
+                    type: string
+                  sinceTime:
+                    description: Since when every workload has been observed.
+                    format: date-time
+                    type: string
+                  unobservedPods:
+                    description: The number of member pods that do not report their flows.
+                    format: int32
+                    maximum: 2147483647
+                    minimum: 0
+                    type: integer
+                  updateTime:
+                    description: When this list was made.
+                    format: date-time
+                    type: string
+                required:
+                - sinceTime
+                - updateTime
+                type: object
+              migration:
+                description: The step of the pods under a rule between members, if the group has `migration`.
+                properties:
+                  failure:
+                    description: The failure that holds the migration, or that rolled it back.
+                    maxLength: 8192
+                    type: string
+                  from:
+                    description: >-
+                      A step of a migration. Two pods use the lower one of their steps with each
+                      other.
+                    enum:
+                    - InboundOnly
+                    - InboundOptional
+                    - Bidirectional
+                    - Strict
+                    type: string
+                  lastHandledRetry:
+                    description: |-
+                      A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The migration starts again when the
+                      annotation changes.
+                    maxLength: 64
+                    type: string
+                  sinceTime:
+                    description: When the current step started.
+                    format: date-time
+                    type: string
+                  step:
+                    description: |-
+                      The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: they encrypt, and still accept unencrypted
+                      packets. `Bidirectional`: they drop those. `Strict`: they also refuse connections from outsiders.
+                    enum:
+                    - InboundOnly
+                    - InboundOptional
+                    - Bidirectional
+                    - Strict
+                    type: string
+                  waitingFor:
+                    description: What the migration waits for.
+                    maxLength: 8192
+                    type: string
+                required:
+                - sinceTime
+                - step
+                type: object
               observedGeneration:
                 description: "`metadata.generation` this status was computed for; -1 before the first time."
                 format: int64

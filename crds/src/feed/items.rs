@@ -1,5 +1,6 @@
 //! The state that the feed carries, and differences between two states.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::is_default;
 use crate::services::{EndpointState, ServiceProtocol, Services};
+use crate::v1alpha1::MigrationStep;
 
 /// What the members of a group know about the cluster. It contains no names or labels of pods and Services.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,6 +18,9 @@ pub struct Items {
     /// The roster: the addresses of the group's pods.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub members: BTreeSet<IpAddr>,
+    /// The members whose step is lower than `Bidirectional`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub steps: BTreeMap<IpAddr, MigrationStep>,
     /// The addresses of all nodes, at which node ports are translated.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub nodes: BTreeSet<IpAddr>,
@@ -29,6 +34,9 @@ pub struct Items {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, Port>,
 }
+
+/// Ports by their keys. Few of them change at a time, so the operator does not copy them to compare them.
+pub type Ports<'a> = BTreeMap<&'a str, Cow<'a, Port>>;
 
 /// A port of a Service, or a host port of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -148,6 +156,13 @@ impl Port {
             .unwrap_or_else(|| all().collect())
     }
 
+    fn difference(&self, other: &Self) -> Self {
+        Self {
+            frontends: &self.frontends - &other.frontends,
+            endpoints: &self.endpoints - &other.endpoints,
+        }
+    }
+
     fn is_empty(&self) -> bool {
         self.frontends.is_empty() && self.endpoints.is_empty()
     }
@@ -168,10 +183,35 @@ pub struct Update {
 impl Update {
     /// Returns the update that turns `old` into `new`.
     pub fn between(old: &Items, new: &Items) -> Self {
-        Self {
-            remove: old.difference(new),
-            add: new.difference(old),
+        Self::with_ports(
+            old,
+            new,
+            new.ports
+                .iter()
+                .map(|(key, port)| (key.as_str(), Cow::Borrowed(port)))
+                .collect(),
+        )
+    }
+
+    /// Like [`Self::between`], with `ports` in place of those of `new`.
+    pub fn with_ports(old: &Items, new: &Items, mut ports: Ports<'_>) -> Self {
+        let (mut remove, mut add) = (old.difference(new), new.difference(old));
+        for (key, before) in &old.ports {
+            let after = ports.remove(key.as_str()).unwrap_or_default();
+            if *after != *before {
+                remove.ports.insert(key.clone(), before.difference(&after));
+                add.ports.insert(key.clone(), after.difference(before));
+            }
         }
+        add.ports.extend(
+            ports
+                .into_iter()
+                .map(|(key, port)| (key.to_owned(), port.into_owned())),
+        );
+        for items in [&mut remove, &mut add] {
+            items.ports.retain(|_, port| !port.is_empty());
+        }
+        Self { remove, add }
     }
 
     /// Returns whether the update changes nothing.
@@ -184,6 +224,10 @@ impl Items {
     /// Applies an update.
     pub fn apply(&mut self, Update { remove, add }: &Update) {
         patch(&mut self.members, &remove.members, &add.members);
+        for address in remove.steps.keys() {
+            self.steps.remove(address);
+        }
+        self.steps.extend(&add.steps);
         patch(&mut self.nodes, &remove.nodes, &add.nodes);
         patch(&mut self.passed, &remove.passed, &add.passed);
         patch(
@@ -207,23 +251,17 @@ impl Items {
         }
     }
 
+    /// Returns the items that `other` lacks, except for ports.
     fn difference(&self, other: &Self) -> Self {
-        let ports = self.ports.iter().filter_map(|(key, port)| {
-            let port = match other.ports.get(key) {
-                Some(other) => Port {
-                    frontends: &port.frontends - &other.frontends,
-                    endpoints: &port.endpoints - &other.endpoints,
-                },
-                None => port.clone(),
-            };
-            (!port.is_empty()).then(|| (key.clone(), port))
-        });
+        let mut steps = self.steps.clone();
+        steps.retain(|address, step| other.steps.get(address) != Some(step));
         Self {
             members: &self.members - &other.members,
+            steps,
             nodes: &self.nodes - &other.nodes,
             service_networks: &self.service_networks - &other.service_networks,
             passed: &self.passed - &other.passed,
-            ports: ports.collect(),
+            ports: BTreeMap::new(),
         }
     }
 }

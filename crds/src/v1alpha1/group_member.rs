@@ -8,10 +8,12 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 
 use super::condition::{conditions, date_time, never_observed, observed_generation};
+use super::exposure::{ExposureStatus, Outsiders};
 use super::field::{
     Cidr, GroupRef, IMMUTABLE, INTERFACES, LABEL, LogLevel, NO_DUPLICATES, Ordinal, PortRange,
     Resources, StringMap, default_is_empty_object, int, only_when, only_with_ports, string_map,
 };
+use super::migration::MigrationStatus;
 use super::pod_flow::PodFlow;
 use super::security_association::Protocol;
 pub use crate::member_config::{FailureMode, LocalBypass, MemberDirection, NatTraversal};
@@ -103,9 +105,15 @@ pub struct GroupMemberSpec {
     #[x_kube(merge_strategy = ListMerge::Atomic, validation = NO_DUPLICATES)]
     pub key_server_order: Vec<Ordinal>,
     /// `Inherit`: as the group says. `Bidirectional`: send and accept encrypted traffic. `InboundOnly`: accept encrypted
-    /// traffic, send unencrypted. `InboundOptional`: send encrypted, also accept unencrypted traffic.
+    /// traffic, send unencrypted. `InboundOptional`: send encrypted, also accept unencrypted traffic. If the group has
+    /// `migration` and a rule between members, pods get there step by step.
     #[serde(default)]
     pub direction: MemberDirection,
+    /// Whether pods accept connections from addresses that are not members. `Allow`: yes, unencrypted. `Deny`: only those that
+    /// the presets, `bypass`, `bypassPods` or a `Deny` rule allow; this needs a rule between members. Connections that the pods
+    /// open are not limited.
+    #[serde(default)]
+    pub outsiders: Outsiders,
     /// Whether registration switches to UDP port 4500, which address translation requires. `Auto`: if address translation is
     /// detected, and always through the key servers' Service. `Required`: always. `Disabled`: never. A change takes effect
     /// with the next registration.
@@ -124,6 +132,13 @@ pub struct GroupMemberSpec {
     /// The sidecar container.
     #[serde(default)]
     pub sidecar: Sidecar,
+}
+
+impl GroupMember {
+    /// Returns `status.migration`.
+    pub fn migration(&self) -> Option<&MigrationStatus> {
+        self.status.as_ref()?.migration.as_ref()
+    }
 }
 
 /// Where the member of a pod runs.
@@ -336,7 +351,7 @@ pub struct GroupMemberStatus {
     #[schemars(schema_with = "observed_generation")]
     pub observed_generation: i64,
     /// Ready, InjectionAllowed, Registered, PolicyInSync and VersionCurrent; and while they hold: SidecarTooOld,
-    /// MulticastUnavailable, TrafficInClear, NoMatchingPods, Gateway.
+    /// MulticastUnavailable, TrafficInClear, NoMatchingPods, Gateway. With `migration` in the group: Migrated, Paused.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions")]
     pub conditions: Vec<Condition>,
@@ -348,6 +363,12 @@ pub struct GroupMemberStatus {
     #[schemars(length(max = 10))]
     #[x_kube(merge_strategy = ListMerge::Map(vec!["podName".into()]))]
     pub unhealthy: Vec<UnhealthyPod>,
+    /// The step of the pods under a rule between members, if the group has `migration`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<MigrationStatus>,
+    /// The flows that are not encrypted, if the group has a rule between members. `kubectl getvpn exposure` shows them by name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exposure: Option<ExposureStatus>,
 }
 
 /// The pods of a GroupMember.

@@ -5,15 +5,19 @@
 //! objects are decided by `operator-core`.
 
 mod condition;
+mod exposure;
 mod field;
 mod group;
 mod group_member;
+mod migration;
 mod pod_flow;
 mod security_association;
 
 pub use condition::{LONGEST_MESSAGE, NEVER_OBSERVED};
+pub use exposure::*;
 pub use field::{Cidr, GroupRef, LogLevel, Ordinal, PortRange, Resources, SecretRef, StringMap};
 pub use group::*;
 pub use group_member::*;
+pub use migration::*;
 pub use pod_flow::*;
 pub use security_association::*;

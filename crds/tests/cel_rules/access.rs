@@ -278,6 +278,25 @@ fn other_namespaces_are_allowed_by_name_or_label_and_with_internal_certificates(
     let psk = json!({ "mode": "PreSharedKey", "preSharedKeySecretRef": { "name": "psk" } });
     run(vec![
         case(
+            "C68",
+            &with(
+                &with(&group(), "/spec/authentication", psk.clone()),
+                "/spec/migration",
+                json!({}),
+            ),
+            &[(
+                "/spec/registration",
+                json!({ "gdoi": { "mode": "Disabled" } }),
+            )],
+            &[(
+                "/spec/registration",
+                json!({ "gdoi": { "mode": "Allowed" } }),
+            )],
+            &[
+                "spec.migration: may not be set with `externalKeyServers` or `registration.gdoi`; change `direction` by hand",
+            ],
+        ),
+        case(
             "C65",
             &with(&group(), "/spec/authentication", psk),
             &[allowed(json!({ "from": "Same" }))],

@@ -95,6 +95,7 @@ impl<'a> Quickstart<'a> {
 
         let mut arguments = vec!["protect", "namespace"];
         arguments.extend(self.workloads.iter().map(|[namespace, ..]| namespace));
+        arguments.push("--hold-seconds=5");
         progress.begin(&format!("kubectl getvpn {}", arguments.join(" ")));
         let (started, kubeconfig) = (Instant::now(), self.cluster.place.kubeconfig());
         processes::run(

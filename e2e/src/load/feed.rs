@@ -24,6 +24,8 @@ use crate::cluster::{Cluster, NODES, PodNetwork, SYSTEM, member_pod, pod_process
 use objects::{PODS_PER_NAMESPACE, Population};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
+/// Each pod stops, and starts again so much later that the operator does not merge the two changes.
+const DOWN_SECONDS: u32 = 5;
 /// The namespace of the real members.
 const REAL: &str = "load-members";
 
@@ -46,6 +48,10 @@ pub struct Plan {
 
 /// Runs the measurement, and returns a report. The objects stay, and a later run reuses them.
 pub fn run(plan: Plan) -> Result<String> {
+    ensure!(
+        plan.rate * DOWN_SECONDS <= plan.namespaces * PODS_PER_NAMESPACE,
+        "there are too few pods for this rate; lower --rate or raise --namespaces"
+    );
     let cluster = Cluster::running()?;
     let networks = start_members(&cluster, plan.members)?;
     let members = networks
@@ -76,18 +82,19 @@ pub fn run(plan: Plan) -> Result<String> {
         let change = async |number: u32| {
             let due = started + Duration::from_secs(number.into()) / plan.rate;
             tokio::time::sleep_until(due.into()).await;
-            // Each pod stops, and starts again a second later.
-            let (second, offset) = (number / plan.rate, number % plan.rate);
+            let per_phase = plan.rate * DOWN_SECONDS;
+            let (phase, offset) = (number / per_phase, number % per_phase);
             let (pod, runs) = (
-                population.pod(second / 2 * plan.rate + offset),
-                second % 2 == 1,
+                population.pod(phase / 2 * per_phase + offset),
+                phase % 2 == 1,
             );
             let sent = Instant::now();
             pod.set_running(client, runs).await?;
             agents.announce(pod, runs)?;
             anyhow::Ok((pod.address, sent))
         };
-        try_join_all((0..plan.rate * plan.seconds.next_multiple_of(2)).map(change)).await
+        try_join_all((0..plan.rate * plan.seconds.next_multiple_of(2 * DOWN_SECONDS)).map(change))
+            .await
     })?;
     let (after, elapsed) = (usage()?, started.elapsed().as_secs_f64());
     let reviews = token_reviews(&cluster)?.saturating_sub(reviews);

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crds::feed::{Join, Line, Request, Response};
+use crds::v1alpha1::MigrationStep;
 use gm_core::feed::{LEARNED_TIMEOUT, Output, Relay, Replica};
 use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
 
@@ -166,8 +167,9 @@ impl World {
         self.pods.push(Pod {
             listed: RosterPod {
                 uid: self.last_id.to_string(),
+                namespace: NAMESPACE.to_owned(),
                 node: node.to_string(),
-                groups: vec![GROUP.to_owned()],
+                groups: vec![(GROUP.to_owned(), MigrationStep::Bidirectional)],
                 ..RosterPod::default()
             },
             address: [10, 0, number[6], number[7]].into(),
@@ -217,8 +219,11 @@ impl World {
                 .collect(),
             ..pod.listed.clone()
         });
+        let pods: Vec<RosterPod> = listed.collect();
+        let content: Vec<_> = pods.iter().map(|it| (&it.uid, &it.addresses)).collect();
         let namespace = Namespace {
-            pods: listed.collect(),
+            revision: Some(operator_core::fingerprint::number(&content)),
+            pods,
             services: Vec::new(),
         };
         let cluster = Cluster {
@@ -235,7 +240,7 @@ impl World {
             .collect();
         for stream in &mut streams {
             for request in stream.take_requests(self.now) {
-                self.topic.handle_request(stream.id, request);
+                self.topic.handle_request(stream.id, request, self.now);
             }
         }
         self.topic

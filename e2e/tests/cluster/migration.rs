@@ -3,10 +3,12 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use e2e::cluster::{Cluster, ClusterWatch, Namespace, Seen, group, member_pod};
+use e2e::cluster::{Cluster, ClusterWatch, Namespace, PodNetwork, Seen, group, member_pod};
 use serde_json::Value;
 
-use crate::NODES;
+use crate::command_line::Plugin;
+use crate::load::{self, Load};
+use crate::{NODES, gateway};
 
 const LIMIT: Duration = Duration::from_secs(400);
 /// GroupMembers whose pods go over together.
@@ -226,4 +228,78 @@ fn walk(cluster: &Cluster, space: &Namespace<'_>, addresses: &[IpAddr]) {
     patch("groupmember", BATCHES[0], "InboundOnly");
     let (esp, clear) = look(cluster, addresses, |seen| seen.clear > 50 && seen.esp > 50);
     println!("one batch back: {esp} ESP, {clear} unencrypted");
+}
+
+#[test]
+#[ignore = "needs a cluster"]
+fn the_operator_takes_a_gateway_and_a_pod_through_the_steps_of_a_rule_with_networks() {
+    let cluster = Cluster::running().expect("a cluster");
+    let space = Namespace::new(&cluster, "e2e-migration-site").expect("a namespace");
+    let migration = "identity: Hostname\n  migration: { holdSeconds: 3600 }\n  traffic: { activationDelaySeconds: 2 }\n";
+    space.apply(gateway::GATEWAY).expect("applied");
+    space
+        .apply(&group("wan", 1).replace("identity: Hostname\n", migration))
+        .expect("applied");
+    let wait_for = |kind: &str, message: &str| {
+        Cluster::wait_for(message, LIMIT, || {
+            let path = format!("jsonpath={{.status.conditions[?(@.type=='{kind}')].message}}");
+            let found = space.kubectl(&["get", "getvpngroup", "wan", "-o", &path])?;
+            anyhow::ensure!(found.contains(message), "{found}");
+            Ok(Some(()))
+        })
+        .expect("reached");
+    };
+    let patch = |spec: &str| {
+        let patch = format!("{{\"spec\":{spec}}}");
+        space
+            .kubectl(&["patch", "getvpngroup", "wan", "--type=merge", "-p", &patch])
+            .expect("patched");
+    };
+    wait_for(
+        "Ready",
+        "InboundOnly: GroupMembers are not registered: `e2e-migration-site/edge`",
+    );
+    patch(r#"{"migration":{"mode":"Paused"}}"#);
+    space
+        .apply(&member_pod("web", "wan", NODES[1], &["sleep", "3600"], ""))
+        .expect("applied");
+    let files = tempfile::tempdir().expect("a directory");
+    Plugin::new(&space).succeeds(&[
+        "member",
+        "certificate",
+        "edge",
+        "--directory",
+        &files.path().display().to_string(),
+    ]);
+    gateway::start(&space, files.path());
+    let addresses = ["machine", "web"].map(|pod| space.pod_ready(pod, LIMIT).expect("ready"));
+    let [machine, web] = ["machine", "web"]
+        .map(|pod| PodNetwork::of(&cluster, &space.name, pod).expect("its network"));
+    load::serve(&web);
+    let mut load = Load::default();
+    load.keep_open(&machine, (addresses[1], load::PORT).into(), false);
+    load.reconnect(&machine, (addresses[1], load::PORT).into());
+    let is_encrypted = || {
+        let (esp, clear) = look(&cluster, &addresses, |seen| seen.esp + seen.clear > 20);
+        assert!(
+            esp == 0 || clear == 0,
+            "{esp} encrypted, {clear} unencrypted"
+        );
+        esp > 0
+    };
+    wait_for("Paused", "Paused");
+    assert!(!is_encrypted());
+    patch(r#"{"migration":{"mode":"Automatic"}}"#);
+    wait_for("Migrated", "InboundOptional: watching");
+    enforces(&space, "web", OPTIONAL);
+    assert!(is_encrypted());
+    patch(r#"{"migration":{"holdSeconds":1}}"#);
+    wait_for("Migrated", "members are at Bidirectional");
+    enforces(&space, "web", ENCRYPTED);
+    patch(r#"{"direction":"ReceiveOnly"}"#);
+    wait_for("Migrated", "members are at InboundOnly");
+    assert!(!is_encrypted());
+    load.check("there and back");
+    let drops = &space.member_state("web").expect("its state")["guard"]["drops"];
+    assert_eq!(drops["clear_inbound"], 0, "{drops}");
 }

@@ -100,7 +100,17 @@ fn one_command_encrypts_running_applications_and_another_undoes_it() {
     let (plugin, group) = (Plugin::new(&web), format!("{SIDECARS}/all"));
     let protect = |more: &[&str]| {
         plugin.run(
-            &[&["protect", "namespace", "--group", &group], more].concat(),
+            &[
+                &[
+                    "protect",
+                    "namespace",
+                    "--hold-seconds=1",
+                    "--group",
+                    &group,
+                ],
+                more,
+            ]
+            .concat(),
             None,
         )
     };

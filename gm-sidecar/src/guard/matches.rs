@@ -57,6 +57,13 @@ pub(crate) fn selector_match(selector: &Selector) -> String {
             parts.push(format!("{protocol} {field} {}", range_text(range)));
         }
     }
+    parts.extend(Some(transport_match(selector)).filter(|it| !it.is_empty()));
+    parts.join(" ")
+}
+
+/// Returns the conditions for the protocol and the ports of a selector.
+pub(crate) fn transport_match(selector: &Selector) -> String {
+    let mut parts = Vec::new();
     if let Some(number) = selector.protocol {
         parts.push(format!("meta l4proto {number}"));
     }

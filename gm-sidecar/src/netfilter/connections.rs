@@ -25,7 +25,7 @@ pub(crate) struct Packets {
 }
 
 impl Packets {
-    fn read(tuples: &[Tuple]) -> Self {
+    pub(super) fn read(tuples: &[Tuple]) -> Self {
         let mut packets = Self::default();
         for tuple in tuples {
             match tuple {
@@ -65,12 +65,8 @@ pub(crate) fn forget(is_stale: impl Fn(&Packets, &Packets) -> bool) -> io::Resul
     })?;
     let count = stale.len();
     for (source, original) in stale {
-        let family = match source {
-            IpAddr::V4(_) => NetfilterProtoFamily::IPv4,
-            IpAddr::V6(_) => NetfilterProtoFamily::IPv6,
-        };
         let delete = ConntrackMessage::Delete(vec![ConntrackAttribute::CtaTupleOrig(original)]);
-        send(&socket, family, delete, NLM_F_ACK)?;
+        send(&socket, family(source), delete, NLM_F_ACK)?;
         match receive::<NetfilterMessage>(&socket, drop) {
             // One that ended by itself is forgotten already.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -95,4 +91,11 @@ fn directions(message: NetfilterMessage) -> Option<(Vec<Tuple>, Packets)> {
         }
     }
     Some((original?, Packets { seen, ..reply? }))
+}
+
+pub(super) fn family(address: IpAddr) -> NetfilterProtoFamily {
+    match address {
+        IpAddr::V4(_) => NetfilterProtoFamily::IPv4,
+        IpAddr::V6(_) => NetfilterProtoFamily::IPv6,
+    }
 }

@@ -1,18 +1,21 @@
-//! Changes of the elements of nftables sets and maps.
+//! Reads and changes the elements of nftables sets and maps.
 //!
 //! Running `nft` takes milliseconds, and longer the more elements a table has. So small changes go to the kernel over netlink.
 
 use std::fmt::{self, Write as _};
 use std::io;
 use std::net::IpAddr;
+use std::time::Duration;
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP};
 use netlink_packet_netfilter::nftables::{
     DataAttribute, ListAttribute, NfTablesMessage, SetElementAttribute, SetElementList,
     SetElementMessage, Verdict, VerdictAttribute,
 };
 use netlink_packet_netfilter::none::ControlMessage;
-use netlink_packet_netfilter::{NetfilterHeader, NetfilterMessage, NetfilterProtoFamily};
+use netlink_packet_netfilter::{
+    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
+};
 use netlink_sys::Socket;
 
 use crate::netlink;
@@ -191,4 +194,50 @@ impl Writer {
         self.0 = Some(socket);
         Ok(())
     }
+
+    /// Returns the key of each element of a set with timeouts, and the time until the element expires.
+    pub(crate) fn list(
+        &mut self,
+        table: &str,
+        set: String,
+    ) -> io::Result<Vec<(Vec<u8>, Duration)>> {
+        let socket = self.0.take().map_or_else(super::connect, Ok)?;
+        let attributes = vec![
+            SetElementList::Table(table.to_owned()),
+            SetElementList::Set(set),
+        ];
+        let request = NfTablesMessage::GetSetElement(SetElementMessage { attributes });
+        super::send(&socket, NetfilterProtoFamily::Inet, request, NLM_F_DUMP)?;
+        let mut found = Vec::new();
+        netlink::receive(&socket, |response: NetfilterMessage| {
+            if let NetfilterMessageInner::NfTables(NfTablesMessage::NewSetElement(message)) =
+                response.inner
+            {
+                for attribute in message.attributes {
+                    if let SetElementList::Elements(elements) = attribute {
+                        found.extend(elements.into_iter().filter_map(decode));
+                    }
+                }
+            }
+        })?;
+        self.0 = Some(socket);
+        Ok(found)
+    }
+}
+
+fn decode(element: ListAttribute<SetElementAttribute>) -> Option<(Vec<u8>, Duration)> {
+    let ListAttribute::Element(attributes) = element else {
+        return None;
+    };
+    let (mut key, mut left) = (None, None);
+    for attribute in attributes {
+        match attribute {
+            SetElementAttribute::Key(DataAttribute::Value(bytes)) => key = Some(bytes),
+            SetElementAttribute::Expiration(milliseconds) => {
+                left = Some(Duration::from_millis(milliseconds))
+            }
+            _ => {}
+        }
+    }
+    key.zip(left)
 }

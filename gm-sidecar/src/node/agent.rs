@@ -13,6 +13,7 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 use runtime::lock;
+use serde_json::{Value, json};
 
 use super::chain::Chain;
 use super::member::{self, KEYS};
@@ -50,9 +51,10 @@ struct Agent {
     is_replaced: AtomicBool,
 }
 
-/// Where an agent says whether it is ready. The name is of its pod's network: while it is replaced, two agents share the node.
+/// Returns the socket for the readiness probe. Two agents share the node's network during an upgrade, but not a PID namespace.
 fn readiness() -> io::Result<SocketAddr> {
-    SocketAddr::from_abstract_name("getvpn-node-agent")
+    let namespace = fs::read_link("/proc/self/ns/pid")?;
+    SocketAddr::from_abstract_name(format!("getvpn-node-agent-{}", namespace.display()))
 }
 
 /// Asks the agent of this pod whether pods can start.
@@ -122,7 +124,7 @@ impl Agent {
             }
         });
         // While nodes get a new agent, the one before runs until this one is ready.
-        let has_predecessor = ask(&Request::HandOver, PATIENCE).is_ok();
+        let has_predecessor = ask::<()>(&Request::HandOver, PATIENCE).is_ok();
         let _ = fs::remove_file(socket());
         let listener = UnixListener::bind(socket())?;
         agent.beside(move |agent| {
@@ -227,11 +229,14 @@ impl Agent {
             Ok(request) => self.act(request),
             Err(error) => Err(format!("not understood: {error}")),
         };
-        let _ = writeln!(stream, "{}", serde_json::json!(answer));
+        let _ = writeln!(stream, "{}", json!(answer));
     }
 
-    fn act(&self, request: Request) -> Answer {
-        match request {
+    fn act(&self, request: Request) -> Answer<Value> {
+        let result = match request {
+            Request::AdoptConnections { pod, services } => {
+                return Members::adopt_connections(&pod, &services).map(|left| json!(left));
+            }
             Request::HandOver => {
                 self.is_replaced.store(true, Ordering::Relaxed);
                 self.members.close();
@@ -250,6 +255,7 @@ impl Agent {
             Request::Check { id } | Request::Remove { id } | Request::Add(Sandbox { id, .. }) => {
                 Err(format!("`{id}` is no name of a sandbox"))
             }
-        }
+        };
+        result.map(|()| Value::Null)
     }
 }

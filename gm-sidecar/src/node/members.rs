@@ -1,7 +1,8 @@
 //! All members of a node: those that start, those that go, and those of the agent before.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::net::SocketAddr;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -12,6 +13,8 @@ use runtime::lock;
 use super::member::{self, KEYS, Member, Progress};
 use super::{Sandbox, member_directories, networks};
 use crate::config::NetworkConfig;
+use crate::netfilter::tracked::{Connection, Tracked};
+use crate::open_connections;
 
 /// Members of the agent before that are replaced at the same time: each waits for a processor while its pod's rules are changed.
 const AT_ONCE: usize = 4;
@@ -74,6 +77,20 @@ impl Members {
             self.remove(&sandbox.id);
         }
         Ok(())
+    }
+
+    /// Runs [`open_connections::adopt`] for a pod. Its member has no access to the node's network.
+    pub(super) fn adopt_connections(
+        uid: &str,
+        services: &BTreeSet<SocketAddr>,
+    ) -> Result<Vec<Connection>, String> {
+        let sandbox = Self::recorded().find(|it| it.pod.uid == uid && it.network.exists());
+        let sandbox = sandbox.ok_or("the pod has no member on this node")?;
+        let node = Tracked::open().map_err(|error| error.to_string())?;
+        networks::within(&sandbox.network, || {
+            open_connections::adopt(&node, &sandbox.addresses, services)
+                .map_err(|error| error.to_string())
+        })
     }
 
     /// The sandboxes that have a member, or had one when the agent before ended.

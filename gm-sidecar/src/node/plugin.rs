@@ -71,7 +71,7 @@ fn act(network: &Value, variable: impl Fn(&str) -> String) -> Result<Option<Valu
                 let _ = networks::note_owner(id, &uid);
             }
             if let Some(sandbox) = sandbox(network, so_far, id.unwrap_or_default(), &variable)? {
-                ask(&Request::Add(sandbox), PATIENCE)?;
+                ask::<()>(&Request::Add(sandbox), PATIENCE)?;
             }
             Ok(Some(so_far.clone()))
         }
@@ -82,7 +82,7 @@ fn act(network: &Value, variable: impl Fn(&str) -> String) -> Result<Option<Valu
             networks::forget_owner(&id);
             if member_directories().join(&id).exists() {
                 // The pod goes whatever is said here. An agent that is away finds out when it comes back.
-                let _ = ask(&Request::Remove { id }, PATIENCE);
+                let _ = ask::<()>(&Request::Remove { id }, PATIENCE);
             }
             Ok(None)
         }

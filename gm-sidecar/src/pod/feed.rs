@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use crds::feed::{IDLE_TIMEOUT, Join, MAX_RESPONSE_BYTES, Request, Settings, encode};
-use runtime::json_lines;
+use runtime::{json_lines, lock};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::Notify;
@@ -133,6 +134,11 @@ impl Subscription {
         let (sender, outgoing) = json_lines::channel();
         let send = |request: &Request| sender.try_send(encode(request)).map_err(io::Error::other);
         let (group_id, acknowledged) = (self.group.group_id, Notify::new());
+        let last_report = Mutex::new(None);
+        let send_report = || {
+            let report = self.tables.report_after(&mut lock(&last_report));
+            report.map_or(Ok(()), |it| send(&Request::Report(it)))
+        };
         let exchange = json_lines::exchange(
             stream,
             outgoing,
@@ -144,6 +150,7 @@ impl Subscription {
                     .handle(group_id, response)
                     .map_err(io::Error::other)?
                 {
+                    send_report()?;
                     send(&Request::Ack)?;
                     acknowledged.notify_one();
                 }
@@ -155,8 +162,18 @@ impl Subscription {
             acknowledged.notified().await;
             self.tables.started().await;
             let confirmed = self.tables.is_confirmed(group_id);
-            send(&Request::Join(Join { confirmed, ..join }))
+            send(&Request::Join(Join { confirmed, ..join }))?;
+            // A report from before the join was ignored.
+            *lock(&last_report) = None;
+            loop {
+                send_report()?;
+                let last = *lock(&last_report);
+                self.tables.reported(last).await;
+            }
         };
-        tokio::try_join!(exchange, join).map(drop)
+        tokio::select! {
+            result = exchange => result,
+            result = join => result,
+        }
     }
 }

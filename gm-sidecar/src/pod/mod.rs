@@ -32,7 +32,7 @@ use crate::metrics::LatestReport;
 use crate::network::remove_left_behind;
 use crate::or_never;
 use crate::runner::{self, Handover, Inputs, RunError, RunOptions};
-use crate::tables::Tables;
+use crate::tables::{Pod, Tables};
 use enrolment::Enrolment;
 use operator::Operator;
 pub use trust::Trust;
@@ -42,6 +42,9 @@ pub(crate) const WAS_RUNNING: &str = "GETVPN_POD_WAS_RUNNING";
 
 /// A running pod that joins stays open for at most this long while it gets keys, so that its clients lose no request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The same at the first step of a migration, where the pod would send unencrypted with keys too.
+const MIGRATION_JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// What a pod tells its member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -209,14 +212,18 @@ pub async fn run(
     let operator = Operator::new(&surroundings.enrolment, guard.mark, trust).on_node(on_node);
     let mut place = operator.place();
     let latest = LatestReport::default();
-    let tables = Tables::new(format!("{}/{}", surroundings.namespace, surroundings.name));
+    let is_joining = surroundings.failure_mode == FailureMode::FailClosed && !plan.closed;
+    let tables = Tables::new(Pod {
+        name: format!("{}/{}", surroundings.namespace, surroundings.name),
+        uid_on_node: surroundings.on_node.as_ref().map(|it| it.pod.uid.clone()),
+        is_joining,
+    });
     let mut enrolment = Enrolment::new(
         surroundings.clone(),
         operator,
         tables.clone(),
         latest.clone(),
     )?;
-    let is_joining = surroundings.failure_mode == FailureMode::FailClosed && !plan.closed;
     let mut open_until = is_joining.then(|| runtime::clock::now() + JOIN_TIMEOUT);
     let first = {
         let mut first = std::pin::pin!(enrolment.first());
@@ -242,11 +249,15 @@ pub async fn run(
         Some(_) => succession::arrange(&surroundings, &first.config, trigger.clone())?,
         None => RunOptions::default(),
     };
-    options.open_until = open_until;
+    options.open_until = match is_joining && tables.sends_unencrypted() {
+        true => Some(runtime::clock::now() + MIGRATION_JOIN_TIMEOUT),
+        false => open_until,
+    };
     let (sender, updates) = tokio::sync::mpsc::channel(1);
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(enrolment.follow(sender));
     tasks.spawn(tables.clone().run_timers());
+    tasks.spawn(tables.clone().monitor());
     let inputs = Inputs {
         updates,
         latest,

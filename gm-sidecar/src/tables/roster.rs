@@ -2,47 +2,197 @@
 //!
 //! For a rule between members, the routing rules and the firewall rules match [`ROSTER_MARK`] in place of addresses. So a pod
 //! that starts or stops costs every member one element of a set.
+//!
+//! During a migration, a packet gets no mark if its source or its destination is at a step that lets it pass unencrypted.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
-use gm_core::feed::{HELLO_PORT, LEARNED_TIMEOUT};
+use crds::v1alpha1::MigrationStep;
+use gm_core::feed::{Changes, HELLO_PORT, LEARNED_TIMEOUT, Replica};
 use gm_core::ip::Family;
-use gm_core::member::TrafficPlan;
 
-use crate::guard::{GuardError, LINK_CONTROL, ROSTER_MARK, commit, selector_match, words};
-use crate::netfilter::elements::Batch;
+use super::flows::{self, Rules};
+use crate::guard::{
+    GuardError, LINK_CONTROL, ROSTER_MARK, TableFamily, commit, has_table, remove_table,
+    selector_match, words,
+};
+use crate::netfilter::elements::{Batch, Writer};
 
 /// The number of addresses that a member can learn from packets, per IP version.
 const MAX_LEARNED: usize = 16_384;
+
+/// The sets of the addresses at the step `InboundOnly`, and at that step or `InboundOptional`.
+const SENDS_PLAIN: &str = "sends_plain";
+const ACCEPTS_PLAIN: &str = "accepts_plain";
 
 pub(super) fn name(member: &str) -> String {
     format!("getvpn_{member}_roster")
 }
 
-/// Returns the chains for `plan`. `own_mark` is the mark of the member's own packets.
-pub(super) fn chains(plan: &TrafficPlan, device: &str, own_mark: u32) -> String {
-    let marks = |field: &str| {
-        let mut rules = format!("icmpv6 type {{ {LINK_CONTROL} }} accept\n");
-        for (ip, version) in [Family::V4, Family::V6].map(words) {
-            for set in ["members", "learned"] {
-                let _ = writeln!(
-                    rules,
-                    "{ip} {field} @{set}_{version} meta mark set {ROSTER_MARK:#x} accept"
-                );
+/// The table of one member.
+pub(super) struct RosterTable {
+    pub(super) name: String,
+    /// `None` if there is no table, or if it comes from an earlier process.
+    pub(super) rules: Option<Rules>,
+    /// The addresses whose step is lower than `Bidirectional`.
+    pub(super) steps: BTreeMap<IpAddr, MigrationStep>,
+    /// Whether the kernel has everything above.
+    pub(super) is_current: bool,
+}
+
+impl RosterTable {
+    pub(super) fn new(member: &str) -> Self {
+        Self {
+            name: name(member),
+            rules: None,
+            steps: BTreeMap::new(),
+            is_current: false,
+        }
+    }
+
+    pub(super) fn exists(&self) -> bool {
+        has_table(TableFamily::Inet, &self.name)
+    }
+
+    /// Writes the `changes` of the `active` groups to the kernel. Returns whether a step has changed.
+    pub(super) fn update(
+        &mut self,
+        writer: &mut Writer,
+        active: &[&Replica],
+        changes: &Changes,
+    ) -> Result<bool, GuardError> {
+        let is_current = std::mem::take(&mut self.is_current) && !changes.everything;
+        let old_steps = std::mem::replace(&mut self.steps, Replica::steps(active));
+        if active.is_empty() {
+            self.rules = None;
+            if !is_current {
+                remove_table(TableFamily::Inet, &self.name)?;
+            }
+        } else {
+            let mut batch = Batch::default();
+            for &address in &changes.members {
+                let is_member = active.iter().any(|it| it.contains(address));
+                batch.set_address("members", address, is_member);
+                if !is_member {
+                    batch.set_address("learned", address, false);
+                }
+            }
+            change_steps(&mut batch, &old_steps, &self.steps);
+            if !is_current || writer.commit(&self.name, batch).is_err() {
+                self.install(active)?;
             }
         }
-        rules
-    };
+        self.is_current = true;
+        Ok(old_steps != self.steps)
+    }
+
+    /// Replaces the roster, and the rules if they are known. Learned addresses and recorded flows stay.
+    fn install(&self, active: &[&Replica]) -> Result<(), GuardError> {
+        let (table, seconds) = (&self.name, LEARNED_TIMEOUT.as_secs());
+        let (mut sets, mut commands) = (flows::sets(), String::new());
+        for (_, version) in [Family::V4, Family::V6].map(words) {
+            let _ = writeln!(
+                sets,
+                "set learned_{version} {{ type {version}_addr; size {MAX_LEARNED}; flags dynamic,timeout; timeout {seconds}s; }}"
+            );
+            for set in ["members", SENDS_PLAIN, ACCEPTS_PLAIN] {
+                let _ = writeln!(sets, "set {set}_{version} {{ type {version}_addr; }}");
+                let _ = writeln!(commands, "flush set inet {table} {set}_{version}");
+            }
+        }
+        if let Some(rules) = &self.rules {
+            let chains = chains(rules) + &flows::chains(rules);
+            let _ = writeln!(
+                commands,
+                "flush table inet {table}\ntable inet {table} {{\n{chains}}}"
+            );
+        }
+        let mut batch = Batch::default();
+        for address in active.iter().flat_map(|it| it.members()) {
+            batch.set_address("members", address, true);
+        }
+        change_steps(&mut batch, &BTreeMap::new(), &self.steps);
+        commit(&format!(
+            "table inet {table} {{\n{sets}}}\n{commands}{}",
+            batch.commands(table)
+        ))
+    }
+}
+
+fn change_steps(
+    batch: &mut Batch,
+    old: &BTreeMap<IpAddr, MigrationStep>,
+    new: &BTreeMap<IpAddr, MigrationStep>,
+) {
+    for address in old
+        .keys()
+        .filter(|it| !new.contains_key(it))
+        .chain(new.keys())
+    {
+        for (set, highest) in [
+            (SENDS_PLAIN, MigrationStep::InboundOnly),
+            (ACCEPTS_PLAIN, MigrationStep::InboundOptional),
+        ] {
+            let [before, after] =
+                [old, new].map(|it| it.get(address).is_some_and(|step| *step <= highest));
+            if before != after {
+                batch.set_address(set, *address, after);
+            }
+        }
+    }
+}
+
+/// Returns rules that mark packets whose `peer` field has a member's address, unless one end is in the set `plain`. The chains
+/// that they need are appended to `chains`.
+fn marks(chains: &mut String, own: &str, peer: &str, plain: &str) -> String {
+    let (mark, mut rules) = (
+        format!("meta mark set {ROSTER_MARK:#x} accept"),
+        String::new(),
+    );
+    for (ip, version) in [Family::V4, Family::V6].map(words) {
+        let _ = writeln!(
+            chains,
+            "chain mark_{peer}_{version} {{\nicmpv6 type {{ {LINK_CONTROL} }} accept\n\
+             {ip} saddr != @{ACCEPTS_PLAIN}_{version} {ip} daddr != @{ACCEPTS_PLAIN}_{version} {mark}\n\
+             udp dport {HELLO_PORT} {mark}\n\
+             {ip} {own} @{ACCEPTS_PLAIN}_{version} update @peers_{version} {{ {ip} {peer} }}\n\
+             {ip} saddr != @{plain}_{version} {ip} daddr != @{plain}_{version} {mark}\n}}"
+        );
+        for set in ["members", "learned"] {
+            let _ = writeln!(
+                rules,
+                "{ip} {peer} @{set}_{version} goto mark_{peer}_{version}"
+            );
+        }
+    }
+    rules
+}
+
+fn chains(
+    Rules {
+        plan,
+        device,
+        own_mark,
+        ..
+    }: &Rules,
+) -> String {
     let (mut members, mut hellos, mut learn) = (String::new(), String::new(), String::new());
     for (ip, version) in [Family::V4, Family::V6].map(words) {
-        let update = format!("update @learned_{version} {{ {ip} saddr }}");
-        let _ = writeln!(
-            members,
-            "{ip} saddr @members_{version} udp dport {HELLO_PORT} drop"
+        let (is_member, update) = (
+            format!("{ip} saddr @members_{version}"),
+            format!("update @learned_{version} {{ {ip} saddr }}"),
         );
-        let _ = writeln!(members, "{ip} saddr @members_{version} accept");
-        let _ = writeln!(hellos, "udp dport {HELLO_PORT} {update} drop");
+        // The mark lets probes pass NetworkPolicies.
+        for field in ["saddr", "daddr"] {
+            let _ = writeln!(
+                hellos,
+                "udp length != 8 {is_member} {ip} {field} @{ACCEPTS_PLAIN}_{version} meta mark set {ROSTER_MARK:#x} accept"
+            );
+        }
+        let _ = writeln!(hellos, "{is_member} drop\nudp length 8 {update}");
+        let _ = writeln!(members, "{is_member} accept");
         let _ = writeln!(learn, "{update}");
     }
     // The source of a packet that a rule with networks protects may be behind a gateway.
@@ -50,52 +200,20 @@ pub(super) fn chains(plan: &TrafficPlan, device: &str, own_mark: u32) -> String 
     for selector in plan.protected().filter(|it| !it.is_between_members()) {
         let _ = writeln!(by_networks, "{} accept", selector_match(selector));
     }
-    let (outbound, inbound) = (marks("daddr"), marks("saddr"));
+    let mut marking = String::new();
+    let outbound = marks(&mut marking, "saddr", "daddr", SENDS_PLAIN);
+    let inbound = marks(&mut marking, "daddr", "saddr", ACCEPTS_PLAIN);
     // `route` runs after the translation of Services. `leaving` runs just before the firewall rules, and covers packets that are
     // forwarded or whose mark another program has changed.
     format!(
-        "chain outbound {{\n\
+        "{marking}chain outbound {{\n\
          meta mark {own_mark:#x} udp dport 4500 accept\nmeta mark {own_mark:#x} meta l4proto esp accept\n{outbound}}}\n\
          chain route {{ type route hook output priority -90; policy accept;\noif lo accept\ngoto outbound\n}}\n\
          chain leaving {{ type filter hook postrouting priority 2147483645; policy accept;\n\
          oifname {{ \"lo\", \"{device}\" }} accept\ngoto outbound\n}}\n\
-         chain decrypted {{\n{members}{hellos}{by_networks}{learn}}}\n\
+         chain hello {{\n{hellos}drop\n}}\n\
+         chain decrypted {{\nudp dport {HELLO_PORT} goto hello\n{members}{by_networks}{learn}}}\n\
          chain inbound {{ type filter hook prerouting priority -120; policy accept;\n\
          iifname \"{device}\" goto decrypted\nudp dport 4500 accept\nmeta l4proto esp accept\niif lo accept\n{inbound}}}\n"
     )
-}
-
-/// Replaces the roster, and the rules if there are `chains`. Learned addresses stay.
-pub(super) fn install(
-    table: &str,
-    chains: Option<&str>,
-    members: impl Iterator<Item = IpAddr>,
-) -> Result<(), GuardError> {
-    let mut text = String::new();
-    let seconds = LEARNED_TIMEOUT.as_secs();
-    for (_, version) in [Family::V4, Family::V6].map(words) {
-        let _ = writeln!(
-            text,
-            "table inet {table} {{\nset members_{version} {{ type {version}_addr; }}\n\
-             set learned_{version} {{ type {version}_addr; size {MAX_LEARNED}; flags dynamic,timeout; timeout {seconds}s; }}\n}}\n\
-             flush set inet {table} members_{version}"
-        );
-    }
-    if let Some(chains) = chains {
-        let _ = writeln!(
-            text,
-            "flush table inet {table}\ntable inet {table} {{\n{chains}}}"
-        );
-    }
-    let mut batch = Batch::default();
-    members.for_each(|address| batch.set_address("members", address, true));
-    commit(&(text + &batch.commands(table)))
-}
-
-/// Adds the operations for an address that joins or leaves.
-pub(super) fn change(batch: &mut Batch, address: IpAddr, is_member: bool) {
-    batch.set_address("members", address, is_member);
-    if !is_member {
-        batch.set_address("learned", address, false);
-    }
 }

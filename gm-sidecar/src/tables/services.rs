@@ -72,14 +72,15 @@ impl ServiceTable {
             self.rules == Rules::default() || has_table(TableFamily::Inet, &self.name);
     }
 
-    /// Writes the `changes` of `sources` to the kernel. After an error, the next call writes the whole table.
+    /// Writes the `changes` of `sources` to the kernel. After an error, the next call writes the whole table. Returns whether
+    /// there are new targets.
     pub(super) fn update(
         &mut self,
         writer: &mut Writer,
         sources: &[&Items],
         settings: &Settings,
         changes: &Changes,
-    ) -> Result<(), GuardError> {
+    ) -> Result<bool, GuardError> {
         let mut batch = Batch::default();
         let before = self.rules.clone();
         if changes.everything || changes.addresses {
@@ -110,7 +111,12 @@ impl ServiceTable {
         }
         self.is_current = true;
         connections::forget_stale(&changed, &self.nodes);
-        Ok(())
+        Ok(changed.iter().any(|it| it.before.is_none()))
+    }
+
+    /// Returns the endpoints for new TCP connections to `address`, if the pod translates it.
+    pub(super) fn tcp_endpoints(&self, address: SocketAddr) -> Option<&[SocketAddr]> {
+        self.translations.tcp_endpoints(address, &self.nodes)
     }
 
     fn update_addresses(&mut self, sources: &[&Items], batch: &mut Batch) {

@@ -1,13 +1,14 @@
 //! The tables in a real kernel. Each test has a network namespace of its own.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
-use crds::feed::{Frontend, Group, Port, Update};
+use crds::feed::{Flow, Frontend, Group, Port, Update};
 use crds::policy::MEMBERS;
 use crds::services::ServiceProtocol::{self, Tcp, Udp};
+use crds::v1alpha1::{ExposureReason, FlowDirection};
 use gm_core::member::traffic_plan::{Origin, PlanEntry, Treatment};
 use gm_core::spd::{AddressRange, Selector};
 
@@ -42,7 +43,7 @@ impl Pod {
         ] {
             ip(command);
         }
-        let (tables, health) = (Tables::new("shop/web".to_owned()), Health::new());
+        let (tables, health) = (Tables::default(), Health::new());
         let groups = vec![Group {
             group_id: GROUP,
             name: "shop/wan".to_owned(),
@@ -87,6 +88,20 @@ impl Pod {
             )
         });
     }
+}
+
+fn between_members() -> TrafficPlan {
+    let any = AddressRange::network(MEMBERS[0]);
+    let mut plan = TrafficPlan::default();
+    plan.entries.push(PlanEntry {
+        origin: Origin::Group(GROUP),
+        treatment: Treatment::Protect {
+            outbound: true,
+            inbound: true,
+        },
+        selector: Selector::between(any, any),
+    });
+    plan
 }
 
 fn address(text: &str) -> IpAddr {
@@ -221,23 +236,17 @@ fn the_roster_is_in_the_kernel_while_a_rule_needs_it() {
             members: ["10.1.0.1", "fd00::1"].map(address).into(),
             ..Items::default()
         });
-        let any = AddressRange::network(MEMBERS[0]);
-        let mut plan = TrafficPlan::default();
-        plan.entries.push(PlanEntry {
-            origin: Origin::Group(GROUP),
-            treatment: Treatment::Protect {
-                outbound: true,
-                inbound: true,
-            },
-            selector: Selector::between(any, any),
-        });
+        let mut plan = between_members();
         let listed = || {
             let text = list(&["table", "inet", &roster::name("pod")]).unwrap_or_default();
             ["10.1.0.1", "10.1.0.2", "fd00::1"].map(|it| text.contains(it))
         };
         assert_eq!(listed(), [false; 3]);
-        assert!(pod.tables.prepare(&plan));
+        // A running pod that joins is open before it has a policy.
+        pod.tables.finish(&TrafficPlan::default(), 1400);
+        assert!(pod.tables.prepare(&plan, Vec::new()));
         assert_eq!(listed(), [true, false, true]);
+        assert!(!pod.tables.state().can_send, "hellos would be unencrypted");
         pod.health.ready().expect_err("the pod is not admitted yet");
         let admitted = Response::Admitted {
             pod: String::new(),
@@ -255,8 +264,56 @@ fn the_roster_is_in_the_kernel_while_a_rule_needs_it() {
         assert_eq!(listed(), [false, true, true]);
 
         plan.entries[0].origin = Origin::Group(GROUP + 1);
-        assert!(!pod.tables.prepare(&plan), "this group has no feed");
-        pod.tables.finish(&TrafficPlan::default());
+        assert!(
+            !pod.tables.prepare(&plan, Vec::new()),
+            "this group has no feed"
+        );
+        pod.tables.finish(&TrafficPlan::default(), 1400);
         assert_eq!(listed(), [false; 3]);
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn unencrypted_flows_are_reported_with_their_reason_and_a_full_table_hides_no_member() {
+    in_own_network(|| {
+        let member = address("10.1.0.1");
+        let pod = Pod::start(Items {
+            members: [member].into(),
+            steps: [(member, MigrationStep::InboundOnly)].into(),
+            ..Items::default()
+        });
+        ip("link add eth0 up arp off type veth peer other");
+        ip("address add 10.1.0.9/24 dev eth0");
+        assert!(pod.tables.prepare(&between_members(), Vec::new()));
+        let client = UdpSocket::bind("0.0.0.0:0").expect("a client");
+        let send = |to: IpAddr, ports: std::ops::Range<u16>| {
+            for port in ports {
+                client.send_to(b"", (to, port)).expect("sent");
+            }
+            pod.tables.state().update_report(true);
+            pod.tables.report_after(&mut None).expect("a report")
+        };
+        let report = send(member, 7..8);
+        let flow = Flow {
+            reason: ExposureReason::Migrating,
+            direction: FlowDirection::Outbound,
+            peer: member,
+            protocol: 17,
+            port: 7,
+        };
+        assert_eq!(
+            (
+                report.flows.len(),
+                report.flows[0].0,
+                report.seconds_since_overflow
+            ),
+            (1, flow, None)
+        );
+        let report = send(address("10.1.0.2"), 1..2000);
+        assert_eq!(report.flows[0].0.reason, ExposureReason::Outsider);
+        assert!(report.seconds_since_overflow.is_some());
+        assert_eq!(report.flows.len() + report.omitted_flows as usize, 512 + 1);
+        assert_eq!(send(member, 8..9).omitted_flows, report.omitted_flows + 1);
     });
 }

@@ -47,6 +47,9 @@ pub struct Protect {
     /// Where the members run; by default on the nodes if node agents are installed
     #[arg(long, value_enum, ignore_case = true)]
     pub placement: Option<Placement>,
+    /// Seconds to watch encrypted traffic before unencrypted packets are dropped; sets `migration.holdSeconds` of the group
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..=3600))]
+    pub hold_seconds: Option<u16>,
     /// Check the prerequisites, print the resources, and change nothing
     #[arg(long)]
     pub dry_run: bool,
@@ -61,6 +64,25 @@ pub enum ClusterCommand {
     /// Undo `protect` for some namespaces. Workloads restart if they have sidecars
     #[command(after_help = "Example:\n  kubectl getvpn unprotect namespace data")]
     Unprotect(Targets),
+    /// Show the wave and the step of each part of a group's migration, and what it waits for; exit code 3 after a failure
+    #[command(after_help = "Example:\n  kubectl getvpn migration -n shop")]
+    Migration {
+        /// The group; optional if the namespace has or joins only one
+        #[arg(value_parser = reference::group)]
+        group: Option<String>,
+        /// Start the parts again that were rolled back
+        #[arg(long)]
+        retry: bool,
+    },
+    /// List the flows of the last hour that are not encrypted, with the reason
+    #[command(
+        after_help = "Examples:\n  kubectl getvpn exposure -A\n  kubectl getvpn exposure -n shop --if-strict"
+    )]
+    Exposure {
+        /// List only what `outsiders: Deny` cuts off, and print the exceptions that would allow it
+        #[arg(long)]
+        if_strict: bool,
+    },
     /// Show everything about a group on one page: conditions, keys, key servers, members
     #[command(after_help = "Example:\n  kubectl getvpn status wan -n branches")]
     Status {

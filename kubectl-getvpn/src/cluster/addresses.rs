@@ -13,7 +13,7 @@ use operator_core::services::{ALL_NETWORKS, Candidate, Place, candidates};
 use serde_json::{Value, json};
 
 use super::connection::Connection;
-use super::error::{ClusterError, is_forbidden};
+use super::error::ClusterError;
 
 /// Returns `NAMESPACE/NAME`.
 pub fn full_name(object: &impl ResourceExt) -> String {
@@ -28,16 +28,9 @@ pub fn full_name(object: &impl ResourceExt) -> String {
 pub async fn pod_at(connection: &Connection, address: IpAddr) -> Result<Option<Pod>, ClusterError> {
     let selector =
         ListParams::default().fields(&format!("status.podIP={address},spec.hostNetwork=false"));
-    let pods = match connection
-        .everywhere()
-        .listed::<Pod>()
-        .list(&selector)
-        .await
-    {
-        Err(error) if is_forbidden(&error) => connection.named().list(&selector).await,
-        result => result,
-    };
-    let pods = pods.map_err(ClusterError::api(format!("find the pod at {address}")))?;
+    let pods = connection
+        .list_visible::<Pod>(&selector, &format!("find the pod at {address}"))
+        .await?;
     Ok(pods.into_iter().find(|pod| !has_ended(pod)))
 }
 
@@ -52,6 +45,19 @@ async fn owner(connection: &Connection, address: IpAddr) -> Option<String> {
         .iter()
         .find(|it| node_sources(it, &|_| false).contains(&address))?;
     Some(format!("node {}", node.name_any()))
+}
+
+/// Replaces each address that `message` quotes in backticks with the name of its pod, as far as the user may find out.
+pub async fn with_names(connection: &Connection, message: &str) -> String {
+    let mut parts = Vec::new();
+    for part in message.split('`') {
+        let pod = match part.parse() {
+            Ok(address) => pod_at(connection, address).await.ok().flatten(),
+            Err(_) => None,
+        };
+        parts.push(pod.map_or_else(|| part.to_owned(), |it| full_name(&it)));
+    }
+    parts.join("`")
 }
 
 /// Adds `sourceName` to the senders of dropped packets in the states of members.

@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::fmt::Debug;
 
-use kube::api::ListParams;
+use kube::api::{ListParams, Patch, PatchParams};
 use kube::client::ClientBuilder;
 use kube::config::{KubeConfigOptions, Kubeconfig, KubeconfigError};
 use kube::core::NamespaceResourceScope;
@@ -12,7 +12,7 @@ use runtime::patience::Patience;
 use serde::de::DeserializeOwned;
 
 use super::arguments::ClusterArguments;
-use super::error::ClusterError;
+use super::error::{ClusterError, is_forbidden};
 
 /// A kind whose objects are in namespaces.
 pub trait Kind:
@@ -106,6 +106,19 @@ impl Connection {
         Ok(listed.map_err(ClusterError::api(doing))?.items)
     }
 
+    /// Lists the objects of all namespaces, or only those of this one if the user may not see more.
+    pub async fn list_visible<K: Kind>(
+        &self,
+        parameters: &ListParams,
+        doing: &str,
+    ) -> Result<Vec<K>, ClusterError> {
+        let listed = match self.everywhere().listed().list(parameters).await {
+            Err(error) if is_forbidden(&error) => self.named().list(parameters).await,
+            result => result,
+        };
+        Ok(listed.map_err(ClusterError::api(doing))?.items)
+    }
+
     /// The same connection for another namespace.
     pub fn within(&self, namespace: &str) -> Self {
         Self {
@@ -165,4 +178,23 @@ fn merged(listed: &OsStr) -> Result<Option<Kubeconfig>, KubeconfigError> {
         .try_fold(None, |all: Option<Kubeconfig>, next| {
             all.unwrap_or_default().merge(next?).map(Some)
         })
+}
+
+/// Merges `patch` into an object, unless the object is gone.
+pub async fn merge<K>(
+    api: &Api<K>,
+    name: &str,
+    patch: serde_json::Value,
+    doing: &str,
+) -> Result<(), ClusterError>
+where
+    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
+{
+    match api
+        .patch(name, &PatchParams::default(), &Patch::Merge(patch))
+        .await
+    {
+        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
+        result => result.map(drop).map_err(ClusterError::api(doing)),
+    }
 }

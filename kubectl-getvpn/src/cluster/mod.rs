@@ -11,6 +11,7 @@ pub mod connection;
 pub mod connectivity;
 pub mod diagnosis;
 pub mod error;
+pub mod exposure;
 pub mod forward;
 pub mod gateway_config;
 pub mod key_servers;

@@ -4,6 +4,7 @@ use crds::policy::{Action, Direction, GroupPolicy, Rule};
 use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberDirection, SecurityAssociation};
 use operator_core::explain::{Answer, Flow, explain};
 use operator_core::group_member::coverage::in_clear;
+use operator_core::migration::networks;
 use operator_core::{namespace, policy};
 
 use super::connection::Connection;
@@ -36,8 +37,12 @@ pub async fn policy_of(connection: &Connection, group: &str) -> Result<GroupPoli
             "GetVpnGroup `{group}` was not accepted; `kubectl getvpn diagnose` says why"
         )));
     };
-    policy::in_cluster(validated)
-        .map_err(|error| ClusterError::Usage(format!("GetVpnGroup `{group}`: {error}")))
+    let mut policy = policy::in_cluster(validated)
+        .map_err(|error| ClusterError::Usage(format!("GetVpnGroup `{group}`: {error}")))?;
+    if let Some(migration) = networks::status(validated.group) {
+        networks::apply(&mut policy, migration.step);
+    }
+    Ok(policy)
 }
 
 /// A flow from one member to another that is encrypted both ways: by TCP if possible, else UDP, else ICMP.

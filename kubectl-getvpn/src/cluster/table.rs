@@ -2,6 +2,7 @@
 
 use std::io::Write as _;
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde::Serialize;
 use serde_json::Value;
 use tabwriter::TabWriter;
@@ -151,6 +152,12 @@ pub fn text(value: &Value) -> String {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     }
+}
+
+/// Returns the [`span`] from `time` until now.
+pub fn age(time: &Time) -> String {
+    let then = u64::try_from(time.0.as_second()).unwrap_or(0);
+    span(runtime::clock::since_epoch().as_secs().saturating_sub(then) * 1000)
 }
 
 /// A time span for people: `41m`, `2h5m`, `3d4h`.

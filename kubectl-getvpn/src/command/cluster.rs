@@ -4,9 +4,11 @@ mod check;
 mod complete;
 mod connectivity;
 mod explain;
+mod exposure;
 mod inspect;
 mod list;
 mod logs;
+mod migration;
 mod network_policies;
 mod protect;
 mod reregister;
@@ -85,6 +87,8 @@ impl Session {
         match command {
             ClusterCommand::Protect(arguments) => self.protect(arguments).await,
             ClusterCommand::Unprotect(targets) => self.unprotect(targets).await,
+            ClusterCommand::Migration { group, retry } => self.migration(group, retry).await,
+            ClusterCommand::Exposure { if_strict } => self.exposure(if_strict).await,
             ClusterCommand::Status { group } => {
                 let (there, group) = self.at_group(group).await?;
                 there.status(&group).await

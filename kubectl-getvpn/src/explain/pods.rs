@@ -1,9 +1,10 @@
 //! Explains a packet between two ends whose groups are known.
 
 use crds::policy::{Action, Direction, GroupPolicy};
-use crds::v1alpha1::GroupMember;
+use crds::v1alpha1::{GroupMember, MigrationStep};
 use operator_core::conditions::find;
 use operator_core::explain::rules_in_order;
+use operator_core::migration::pods::denies_outsiders;
 use operator_core::services::ALL_NETWORKS;
 use operator_core::sharing::GroupKey;
 
@@ -64,6 +65,15 @@ impl End {
                     self.name, peer.name
                 ));
             }
+            if member
+                .migration()
+                .is_some_and(|it| it.step == MigrationStep::InboundOnly)
+            {
+                warnings.push(format!(
+                    "It is still sent unencrypted, because {} is at the step InboundOnly",
+                    self.name
+                ));
+            }
             let ready = member
                 .status
                 .as_ref()
@@ -96,5 +106,11 @@ pub(crate) fn between(sender: &End, receiver: &End, question: &Question) -> Stri
     }];
     sentences.extend(sender.warnings(receiver, question));
     sentences.extend(receiver.warnings(sender, question));
+    let mut of_receiver = receiver.groups.iter().map(|(member, _)| member);
+    if of_receiver.clone().any(denies_outsiders)
+        && !of_receiver.any(|it| sender.is_in(GroupKey::of_member(it)))
+    {
+        sentences.push(format!("{} has `outsiders: Deny`, and refuses the connection unless a preset or a bypass covers it", receiver.name));
+    }
     sentences.join(". ")
 }

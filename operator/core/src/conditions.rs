@@ -11,6 +11,12 @@ pub const RECONCILING: &str = "Reconciling";
 pub const STALLED: &str = "Stalled";
 /// The operator was told to leave the object alone.
 pub const PAUSED: &str = "Paused";
+/// The object's migration is complete.
+pub const MIGRATED: &str = "Migrated";
+/// The reason of [`STALLED`] and [`MIGRATED`] after a failure during a migration.
+pub const MIGRATION_FAILED: &str = "MigrationFailed";
+/// The reason of [`PAUSED`] if only the migration is paused.
+pub const MIGRATION_PAUSED: &str = "MigrationPaused";
 
 /// Whether a condition holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

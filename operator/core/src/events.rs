@@ -7,6 +7,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 pub enum Reason {
     /// The operator cannot do what a group asks for.
     GroupStalled,
+    /// A migration holds or was rolled back.
+    MigrationFailed,
     /// Pods that a GroupMember chooses have no sidecar.
     NotInjected,
     /// The policy is refused.

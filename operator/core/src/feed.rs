@@ -2,20 +2,22 @@
 
 mod topic;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use crds::feed::{Frontend, Items, Port};
+use crds::feed::{Frontend, Items, Port, Ports};
+use crds::v1alpha1::MigrationStep;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::group_member::pods::{addresses, concerned, containers, has_ended};
+use crate::group_member::pods::{addresses, concerned, containers, has_ended, is_going};
 use crate::selection::Selectors;
 use crate::services::{FeedService, port_number, protocol};
 use crate::sharing::GroupKey;
 use crate::{fingerprint, labels};
 
-pub use topic::{Subscriber, Topic};
+pub use topic::{PodState, Subscriber, Topic};
 
 /// The objects that the feeds of all groups are made from.
 #[derive(Debug, Default)]
@@ -32,18 +34,23 @@ pub struct Cluster {
 pub struct Namespace {
     pub pods: Vec<RosterPod>,
     pub services: Vec<FeedService>,
+    /// If set, a topic skips the pods for as long as it stays the same.
+    pub revision: Option<u64>,
 }
 
 /// A pod that has a member and has not ended.
 #[derive(Clone, Debug, Default)]
 pub struct RosterPod {
     pub uid: String,
+    pub namespace: String,
+    pub name: String,
+    pub is_terminating: bool,
     pub node: String,
     /// Empty until the kubelet has reported them.
     pub addresses: Vec<IpAddr>,
     /// The groups that its GroupMembers name, as `NAMESPACE/NAME`, whether or not they allow its namespace. So the pods of a
-    /// withdrawn namespace are cut off, and are not sent unencrypted packets.
-    pub groups: Vec<String>,
+    /// withdrawn namespace are cut off, and are not sent unencrypted packets. Each has the pod's step in that group.
+    pub groups: Vec<(String, MigrationStep)>,
     pub host_ports: Vec<(String, Port)>,
 }
 
@@ -58,10 +65,18 @@ impl RosterPod {
         let groups = concerned(pod, members).into_iter();
         Some(Self {
             uid: pod.metadata.uid.clone()?,
+            namespace: pod.metadata.namespace.clone().unwrap_or_default(),
+            name: pod.metadata.name.clone().unwrap_or_default(),
+            is_terminating: is_going(pod),
             node: spec.node_name.clone().unwrap_or_default(),
             addresses: addresses(pod),
             groups: groups
-                .map(|it| GroupKey::of_member(it).to_string())
+                .map(|it| {
+                    (
+                        GroupKey::of_member(it).to_string(),
+                        it.migration().map(|it| it.step).unwrap_or_default(),
+                    )
+                })
                 .collect(),
             host_ports: host_ports(pod),
         })
@@ -105,8 +120,14 @@ fn host_ports(pod: &Pod) -> Vec<(String, Port)> {
 }
 
 impl Cluster {
-    /// Returns the items of a group with the roster `members`. `participants` are the namespaces that take part in it.
-    fn items(&self, members: BTreeSet<IpAddr>, participants: &BTreeSet<String>) -> Items {
+    /// Returns the items of a group with the roster `members`, and its ports apart from them. `participants` are the namespaces
+    /// that take part in it.
+    fn items(
+        &self,
+        members: BTreeSet<IpAddr>,
+        participants: &BTreeSet<String>,
+    ) -> (Items, Ports<'_>) {
+        let mut ports = Ports::new();
         let mut items = Items {
             nodes: self.nodes.clone(),
             service_networks: self.service_networks.clone(),
@@ -118,14 +139,20 @@ impl Cluster {
                 let leads_to_members = (participates && service.leads_to_members)
                     || service.endpoints.iter().any(|it| members.contains(it));
                 if leads_to_members {
-                    items.ports.extend(service.ports.clone());
+                    ports.extend(
+                        service
+                            .ports
+                            .iter()
+                            .map(|(key, port)| (key.as_str(), Cow::Borrowed(port))),
+                    );
                     continue;
                 }
                 if !self.service_networks.is_empty() {
                     items.passed.extend(&service.cluster_addresses);
                 }
                 if participates && service.is_candidate {
-                    for (key, mut port) in service.ports.clone() {
+                    for (key, port) in &service.ports {
+                        let mut port = port.clone();
                         let frontends = port.frontends.into_iter();
                         port.frontends = frontends
                             .map(|it| Frontend {
@@ -133,11 +160,11 @@ impl Cluster {
                                 ..it
                             })
                             .collect();
-                        items.ports.insert(key, port);
+                        ports.insert(key, Cow::Owned(port));
                     }
                 }
             }
         }
-        Items { members, ..items }
+        (Items { members, ..items }, ports)
     }
 }

@@ -51,6 +51,9 @@ pub const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-
 /// Annotation of a pod: names of GroupMembers, separated by commas.
 pub const GROUP_MEMBERS: &str = "getvpn.dev/group-members";
 
+/// Annotation of a group or a GroupMember: a new value restarts a migration that was rolled back.
+pub const RETRY_REQUESTED: &str = "getvpn.dev/retry-requested-at";
+
 /// Annotation of a resource: `paused` keeps the operator from changing anything for it.
 pub const RECONCILE: &str = "getvpn.dev/reconcile";
 

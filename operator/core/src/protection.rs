@@ -149,6 +149,7 @@ impl Plan {
             "groupID": u32::from_be_bytes(random) >> 1,
             "keyServers": {},
             "identity": "Hostname",
+            "migration": {},
             "allowedNamespaces": self.allowed_namespaces(namespaces),
         });
         let association = json!({

@@ -5,6 +5,7 @@ mod census;
 mod departures;
 mod evictions;
 mod key_server_set;
+mod migration;
 mod program;
 #[cfg(test)]
 pub(super) mod tests;
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 use crds::pod::ENROLMENT_CONFIG_MAP;
 use crds::policy::GroupPolicy;
-use crds::v1alpha1::{GetVpnGroup, MemberSelector};
+use crds::v1alpha1::{GetVpnGroup, MemberSelector, MigrationStatus};
 use kube::runtime::controller::Action;
 use kube::runtime::finalizer::{Event, finalizer};
 use kube::{Api, ResourceExt};
@@ -26,7 +27,8 @@ use operator_core::key_server::events::notices;
 use operator_core::key_server::inputs::guests;
 use operator_core::key_server::ownership::Foreign;
 use operator_core::key_server::rollout::Step;
-use operator_core::key_server::status::{self as group_status, Facts, Failure, Host, Members};
+use operator_core::key_server::status::{Facts, Failure, Host, Members};
+use operator_core::migration::networks;
 use operator_core::namespace::JudgedGroup;
 use operator_core::selection::pod_selectors;
 use operator_core::sharing::GroupKey;
@@ -90,6 +92,7 @@ async fn apply(group: &GetVpnGroup, worker: &Worker) -> Result<Action, Error> {
         refusals: Vec::new(),
         failure: None,
         retried: None,
+        migration: None,
     };
     let result = reconciliation.run(&mut memory).await;
     worker.remember(&own, &name, memory);
@@ -109,6 +112,8 @@ struct Reconciliation<'a> {
     failure: Option<Failure>,
     /// What failed and may work the next time.
     retried: Option<String>,
+    /// The migration whose step the key servers are given.
+    migration: Option<MigrationStatus>,
 }
 
 impl Reconciliation<'_> {
@@ -124,7 +129,13 @@ impl Reconciliation<'_> {
         let mut set = self.reconcile_key_servers(judged, all, memory).await;
         self.check_enrolment();
         let admitted = sharing::admitted_namespaces(stores, self.group);
-        let policy = self.policy(findings, admitted.as_ref());
+        let mut policy = self.policy(findings, admitted.as_ref());
+        self.migration = migration::current(self.group, policy.as_deref());
+        if let (Some(policy), Some(migration)) = (&mut policy, &self.migration) {
+            networks::apply(policy.to_mut(), migration.step);
+            // A migration needs the current acknowledgements.
+            memory.members_listed.take_if(|_| migration.from.is_some());
+        }
         let policy = policy.as_deref();
         let wanted = Wanted {
             policy,
@@ -139,7 +150,8 @@ impl Reconciliation<'_> {
             self.worker.queues.members.push_all(members);
         }
         let selectors = pod_selectors(all.members.iter().map(AsRef::as_ref), self.name);
-        self.write_status(judged, policy, &set, &programmed, members, selectors)
+        let is_migrating = self
+            .write_status(judged, policy, &set, &programmed, members, selectors)
             .await?;
         if let Some(message) = self.retried {
             return Err(Error::Retried(message));
@@ -149,7 +161,7 @@ impl Reconciliation<'_> {
         if let Some(message) = stalled.or(programmed.refused) {
             return Err(Error::Stalled(message));
         }
-        let resting = matches!(set.step, Some(Step::Rest) | None);
+        let resting = matches!(set.step, Some(Step::Rest) | None) && !is_migrating;
         Ok(Action::requeue(about(if resting { PERIOD } else { SOON })))
     }
 
@@ -276,6 +288,7 @@ impl Reconciliation<'_> {
         programmed
     }
 
+    /// Returns whether the group is migrating.
     async fn write_status(
         &self,
         judged: &JudgedGroup<'_>,
@@ -284,7 +297,7 @@ impl Reconciliation<'_> {
         programmed: &Programmed,
         members: Members,
         pod_selectors: BTreeMap<String, Vec<MemberSelector>>,
-    ) -> Result<(), Error> {
+    ) -> Result<bool, Error> {
         let group = self.group;
         let validated = judged.outcome.as_ref().ok();
         let rejections = validated.map_or(&[][..], |validated| &validated.rejections);
@@ -322,13 +335,21 @@ impl Reconciliation<'_> {
             pod_selectors,
             handled_rekey_request: programmed.handled_rekey_request.clone(),
         };
-        let status = group_status::status(&facts);
         let context = &self.worker.context;
+        let status = migration::status(
+            &context.stores,
+            &facts,
+            self.migration.as_ref(),
+            programmed.rows.as_deref(),
+        );
         let before = group.status.as_ref();
         if status::write(context, group, before, &status, "GetVpnGroup").await? {
             let before = before.cloned().unwrap_or_default();
             self.worker.emit(group, notices(&before, &status)).await;
         }
-        Ok(())
+        Ok(
+            status::migration_interval(networks::status(group), status.migration.as_ref())
+                .is_some(),
+        )
     }
 }

@@ -1,10 +1,12 @@
 //! Reports about the pods of a GroupMember.
 
+mod migration;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crds::v1alpha1::GroupMember;
+use crds::v1alpha1::{GroupMember, GroupMemberStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::ResourceExt;
@@ -35,7 +37,7 @@ use crate::unmarked::Pods;
 
 /// How often it is looked whether reports grew old.
 const PERIOD: Duration = Duration::from_secs(300);
-/// How often while pods have no sidecar: no watch shows that they are gone.
+/// How often while pods report flows, or have no sidecar: no watch shows that these are gone.
 const SOON: Duration = Duration::from_secs(60);
 
 /// Pods whose labels are looked at when a GroupMember chooses none.
@@ -61,9 +63,13 @@ pub(super) async fn reconcile(
     let registered = group.and_then(|key| worker.observations.get(key.namespace, key.name));
     let marked = stores.pods.within(&own);
     let agents = running_nodes(context);
-    let (pods, places): (Vec<MemberPod>, Vec<Place>) = marked
+    let concerned: Vec<&Pod> = marked
         .iter()
+        .map(AsRef::as_ref)
         .filter(|pod| is_concerned(pod, &name, members))
+        .collect();
+    let (pods, places): (Vec<MemberPod>, Vec<Place>) = concerned
+        .iter()
         .filter_map(|pod| {
             let mut view = MemberPod::new(pod)?;
             // The probe of a pod that joined later tells of the groups it was made with.
@@ -90,21 +96,49 @@ pub(super) async fn reconcile(
         .filter_map(|pod| Some((pod.uid.clone(), context.reports.of_pod(&own, pod)?)))
         .collect();
     let unmarked = match &object.spec.pod_selector {
-        Some(_) => Some(context.unmarked.within(&context.client, &own).await?),
+        Some(_) => Some(
+            context
+                .unmarked
+                .within(
+                    &context.client,
+                    &own,
+                    context.arguments.node_agents == Switch::Enabled,
+                )
+                .await?,
+        ),
         None => None,
     };
     let mut without_sidecar = unmarked.as_ref().map_or_else(Vec::new, |there| {
         without_sidecar(&there.alive, &name, members)
     });
     let injection = injection(context, members, &object, &pods);
-    // Not before there are keys to be had: a member that starts holds the traffic of its pod back.
-    let is_served =
-        rejection.is_none() && registered.is_some() && policy.is_some_and(Result::is_ok);
+    let accepted = match (rejection, group_object.as_deref(), policy) {
+        (None, Some(group), Some(Ok(policy))) => Some(migration::Accepted {
+            context,
+            member: &object,
+            group,
+            policy,
+            pods: &concerned,
+        }),
+        _ => None,
+    };
+    let migration = match &accepted {
+        Some(accepted) => accepted.migration(&without_sidecar).await?,
+        None => object.migration().cloned(),
+    };
+    // Running pods join when they can get keys, and when their first step is stored.
+    let has_step = migration.is_none() || object.migration().is_some();
+    let is_served = accepted.is_some() && registered.is_some() && has_step;
     if is_on_node(&object) && is_served && admits_pods(&injection) {
         let waiting = without_sidecar;
         without_sidecar = join(context, &findings.catalog, &own, waiting).await?;
     }
     let mut noticed: Vec<Finding> = in_clear.into_iter().collect();
+    noticed.extend(
+        accepted
+            .iter()
+            .flat_map(|it| it.conditions(migration.as_ref())),
+    );
     let uid = object.uid();
     let certified = uid.is_some_and(|uid| lock(&context.gateways).contains(&uid));
     noticed.extend(gateway::finding(&object, certified, !pods.is_empty()));
@@ -127,7 +161,11 @@ pub(super) async fn reconcile(
         sidecar_image: &context.arguments.sidecar_image,
         injection,
     };
-    let status = status_with(&facts, noticed);
+    let status = GroupMemberStatus {
+        migration,
+        exposure: accepted.and_then(|it| it.exposure()),
+        ..status_with(&facts, noticed)
+    };
     let before = object.status.as_ref();
     if status::write(context, &*object, before, &status, "GroupMember").await? {
         let before = before.cloned().unwrap_or_default();
@@ -135,8 +173,11 @@ pub(super) async fn reconcile(
     }
     let starting =
         find(&status.conditions, REGISTERED).is_some_and(|it| it.reason == PODS_STARTING);
-    let resting = without_sidecar.is_empty() && !starting;
-    Ok(Action::requeue(about(if resting { PERIOD } else { SOON })))
+    let resting = without_sidecar.is_empty() && !starting && status.exposure.is_none();
+    let interval = status::migration_interval(object.migration(), status.migration.as_ref());
+    Ok(Action::requeue(interval.unwrap_or_else(|| {
+        about(if resting { PERIOD } else { SOON })
+    })))
 }
 
 /// Pods of the GroupMember's namespace: one with the labels that it asks for, whatever became of it, or else some others.

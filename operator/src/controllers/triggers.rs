@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crds::v1alpha1::GroupMember;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::group_member::pods::concerned;
@@ -46,6 +47,14 @@ pub(super) fn start(context: &Context, queues: &Arc<Queues>, tasks: &mut JoinSet
         let group = GroupKey::of_member(member);
         queues.groups.push(group.namespace, group.name);
     });
+    // The condition `Migrated` of a group sums up those of its GroupMembers.
+    let mut changed = store::changed_in(|it: &GroupMember| it.migration().map(|it| it.from));
+    listeners.listen(stores.members.touched(), move |queues, _, touch| {
+        if changed(&touch) && touch.object().migration().is_some() {
+            let group = GroupKey::of_member(touch.object());
+            queues.groups.push(group.namespace, group.name);
+        }
+    });
     listeners.listen(stores.pods.touched(), |queues, stores, touch| {
         pod(queues, stores, touch.object());
     });
@@ -65,11 +74,14 @@ pub(super) fn start(context: &Context, queues: &Arc<Queues>, tasks: &mut JoinSet
     listeners.owned(&stores.owned.service_accounts);
     listeners.owned(&stores.owned.disruption_budgets);
     listeners.owned(&stores.owned.network_policies);
-    listeners.listen(context.reports.changes(), |queues, stores, reporter| {
-        if let Some(object) = stores.pods.get(&reporter.namespace, &reporter.name) {
-            pod(queues, stores, &object);
-        }
-    });
+    listeners.listen(
+        context.reports.changes(),
+        |queues, stores, (namespace, name)| {
+            if let Some(object) = stores.pods.get(&namespace, &name) {
+                pod(queues, stores, &object);
+            }
+        },
+    );
     let (counting, pods) = (queues.clone(), stores.pods.clone());
     tasks.spawn(async move { counting.count_members(|| pods.count()).await });
 }

@@ -232,6 +232,8 @@ pub fn follow(stores: &Stores, tasks: &mut JoinSet<()>) -> Changes {
             own.into_iter().chain([group_namespace(member)]).collect()
         },
     );
+    let steps = store::changed_in(|it: &GroupMember| it.migration().map(|it| (it.step, it.from)));
+    listen(&stores.members, &changes, tasks, steps, settings);
     listen(&stores.pods, &changes, tasks, pod_changes(), pod_scopes);
     listen(&stores.services, &changes, tasks, |_| true, settings);
     listen(&stores.slices, &changes, tasks, |_| true, |_| Vec::new());

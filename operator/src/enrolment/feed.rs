@@ -1,5 +1,7 @@
 //! Serves the feeds of all groups while this replica is the leader.
 
+mod namespaces;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -12,9 +14,8 @@ use hyper_util::rt::TokioIo;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
-use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
+use operator_core::feed::{Cluster, Subscriber, Topic};
 use operator_core::node_context::place;
-use operator_core::services::feed_services;
 use operator_core::sharing::GroupKey;
 use runtime::{clock, json_lines, lock};
 use tokio::sync::{broadcast, mpsc};
@@ -23,6 +24,7 @@ use super::caller::{self, Peer};
 use super::{Changes, Enrolment, Refused, log, member_config};
 use crate::context::Context;
 use crate::sharing;
+use namespaces::Reader;
 
 /// Changes are published at once after a pause, and otherwise at most this often.
 const BATCH_INTERVAL: Duration = Duration::from_millis(200);
@@ -62,12 +64,20 @@ impl Feeds {
             context,
             elected: clock::now(),
             cluster: Cluster::default(),
-            topics: BTreeMap::new(),
+            reader: Reader::default(),
             streams: BTreeMap::new(),
             outdated: None,
             needs_publish: false,
         };
         server.run(events, changes.subscribe()).await;
+    }
+
+    /// Returns whether this replica is the leader.
+    pub(super) fn is_serving(&self) -> bool {
+        lock(&self.0)
+            .events
+            .as_ref()
+            .is_some_and(|it| !it.is_closed())
     }
 
     /// Returns the ID and the queue for a new stream, if this replica is the leader.
@@ -163,12 +173,17 @@ struct Server {
     context: Context,
     elected: Instant,
     cluster: Cluster,
-    /// By `NAMESPACE/NAME` of the group.
-    topics: BTreeMap<String, Topic>,
+    reader: Reader,
     streams: BTreeMap<u64, (String, json_lines::Sender)>,
     /// The namespaces that changed since they were read. `None` stands for everything.
     outdated: Option<BTreeSet<String>>,
     needs_publish: bool,
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        lock(&self.context.topics).clear();
+    }
 }
 
 impl Server {
@@ -190,8 +205,9 @@ impl Server {
                 next_batch = now + BATCH_INTERVAL;
             }
             self.flush(now);
-            let timeouts = self.topics.values().map(|topic| topic.next_timeout(now));
-            let due = timeouts
+            let due = lock(&self.context.topics)
+                .values()
+                .map(|topic| topic.next_timeout(now))
                 .chain(self.needs_publish.then_some(next_batch))
                 .fold(next_list, Instant::min);
             tokio::select! {
@@ -211,11 +227,8 @@ impl Server {
     }
 
     fn handle(&mut self, id: u64, event: Event) {
-        let known = self.streams.get(&id);
-        match (
-            event,
-            known.and_then(|(group, _)| self.topics.get_mut(group)),
-        ) {
+        let (known, mut topics) = (self.streams.get(&id), lock(&self.context.topics));
+        match (event, known.and_then(|(group, _)| topics.get_mut(group))) {
             (
                 Event::Subscribe {
                     group,
@@ -224,7 +237,7 @@ impl Server {
                 },
                 _,
             ) => {
-                let topic = self.topics.entry(group.clone()).or_insert_with(|| {
+                let topic = topics.entry(group.clone()).or_insert_with(|| {
                     self.needs_publish = true;
                     Topic::new(group.clone(), self.elected, clock::now())
                 });
@@ -232,7 +245,7 @@ impl Server {
                 self.streams.insert(id, (group, sender));
             }
             (Event::Request(request), Some(topic)) => {
-                self.needs_publish |= topic.handle_request(id, request)
+                self.needs_publish |= topic.handle_request(id, request, clock::now())
             }
             (Event::Closed, topic) => {
                 topic.into_iter().for_each(|it| it.unsubscribe(id));
@@ -244,8 +257,9 @@ impl Server {
 
     fn publish(&mut self, now: Instant) {
         self.needs_publish = false;
-        if self.topics.is_empty() {
-            (self.cluster.namespaces, self.outdated) = (BTreeMap::new(), None);
+        if lock(&self.context.topics).is_empty() {
+            self.reader.clear(&mut self.cluster);
+            self.outdated = None;
             return;
         }
         let stores = &self.context.stores;
@@ -255,7 +269,7 @@ impl Server {
                 .iter()
                 .flat_map(|it| place(it).node_addresses)
                 .collect();
-            self.cluster.namespaces.clear();
+            self.reader.clear(&mut self.cluster);
             let of_pods = stores
                 .pods
                 .all()
@@ -269,28 +283,26 @@ impl Server {
             of_pods.chain(of_services).collect()
         });
         for name in outdated {
-            self.cluster
-                .namespaces
-                .insert(name.clone(), read_namespace(&self.context, &name));
+            self.reader.update(&self.context, &mut self.cluster, name);
         }
-        self.cluster
-            .namespaces
-            .retain(|_, it| !it.pods.is_empty() || !it.services.is_empty());
+        let mut topics = lock(&self.context.topics);
         // The members of a deleted group keep what they have.
-        self.topics.retain(|group, topic| {
+        topics.retain(|group, topic| {
             let participants = participants(&self.context, group);
             participants
                 .inspect(|it| topic.publish(&self.cluster, it, now))
                 .is_some()
         });
-        let topics = &self.topics;
         self.streams
             .retain(|id, (group, _)| topics.get(group).is_some_and(|it| it.has_stream(*id)));
     }
 
     /// Queues the messages of all topics. A subscriber that has fallen too far behind is closed, and later gets a snapshot.
     fn flush(&mut self, now: Instant) {
-        for topic in self.topics.values_mut() {
+        for topic in lock(&self.context.topics).values_mut() {
+            for pod in topic.take_new_flows() {
+                self.context.reports.notify(pod);
+            }
             for (id, line) in topic.poll(now) {
                 if self
                     .streams
@@ -324,22 +336,5 @@ impl Server {
             Ok(Err(error)) => tracing::warn!(%error, "cannot list the ServiceCIDRs; retrying"),
             Err(_) => tracing::warn!("listing the ServiceCIDRs timed out; retrying"),
         }
-    }
-}
-
-fn read_namespace(context: &Context, name: &str) -> Namespace {
-    let stores = &context.stores;
-    let judged = context.judgements.within(stores, name);
-    let members = &judged.borrow_dependent().catalog.members;
-    let (services, slices) = (stores.services.within(name), stores.slices.within(name));
-    let services: Vec<_> = services.iter().map(AsRef::as_ref).collect();
-    let slices: Vec<_> = slices.iter().map(AsRef::as_ref).collect();
-    let pods = stores.pods.within(name);
-    Namespace {
-        pods: pods
-            .iter()
-            .filter_map(|pod| RosterPod::new(pod, members))
-            .collect(),
-        services: feed_services(&services, &slices, &member_config::services(context, name)),
     }
 }

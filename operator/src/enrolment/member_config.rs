@@ -20,6 +20,7 @@ use operator_core::key_server::{build, ownership};
 use operator_core::member_configuration::{
     KeyServer, Membership, PodIdentity, Unready, configuration,
 };
+use operator_core::migration::pods::{configured_direction, denies_outsiders};
 use operator_core::selection::PodLabels;
 use operator_core::services::{
     ALL_NETWORKS, Candidate, MemberPod, candidates, cluster_addresses, for_place, left_to_node,
@@ -162,6 +163,11 @@ pub(super) fn watch(
             node: place.node,
             zone: place.zone,
             left_to_node,
+            addresses,
+            is_migrating: own
+                .iter()
+                .any(|it| it.migration().is_some_and(|it| it.from.is_some())),
+            denies_outsiders: own.iter().any(|it| denies_outsiders(it)),
         };
         configured.revision = format!("{}.{}", configured.revision, fingerprint::of(&settings));
         configured.feed = Some(settings);
@@ -291,8 +297,13 @@ fn membership<'a>(
         .map(|service| cluster_addresses(&service))
         .unwrap_or_default();
     let receivers = copies_multicast(group).then(|| taking_part(&enrolment.context, group));
+    let direction = configured_direction(group, member);
+    let mut member = with_bypass_pods(enrolment, member, group, of_node)?;
+    if direction != member.spec.direction {
+        member.to_mut().spec.direction = direction;
+    }
     Ok(Membership {
-        member: with_bypass_pods(enrolment, member, group, of_node)?,
+        member,
         group,
         host,
         key_servers,

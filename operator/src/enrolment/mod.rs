@@ -228,7 +228,11 @@ async fn watch(
         .report(&context.events, &caller, &report);
     let held = report.group_ids();
     context.reports.put(caller.key.clone(), report);
-    let deadline = Instant::now() + longest_wait(&request);
+    let mut wait = longest_wait(&request);
+    if !enrolment.feeds.is_serving() {
+        wait = wait.min(FOLLOWER_WAIT);
+    }
+    let deadline = Instant::now() + wait;
     let mut listeners = enrolment.changes.listeners();
     listeners.add(Scope::Pod(caller.key.uid.clone()));
     loop {
@@ -250,6 +254,9 @@ async fn watch(
         }
     }
 }
+
+/// The leader writes reports into the status, so other replicas let a member ask again after this time.
+const FOLLOWER_WAIT: Duration = Duration::from_secs(60);
 
 /// How long a member waits for a change of its configuration before it reports again.
 fn longest_wait(request: &WatchRequest) -> Duration {

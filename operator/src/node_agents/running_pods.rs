@@ -88,11 +88,11 @@ pub(crate) async fn notice(context: Context, look: impl Fn(&str, &str)) {
             }
         };
         let namespace = pod.namespace().unwrap_or_default();
+        context.unmarked.forget(&namespace);
         let judged = context.judgements.within(&context.stores, &namespace);
         let members = &judged.borrow_dependent().catalog.members;
         let chosen = members.of_pod(PodLabels::of(&pod.metadata));
         for member in chosen.into_iter().flatten().filter(|it| is_on_node(it)) {
-            context.unmarked.forget(&namespace);
             look(&namespace, &member.name_any());
         }
     }

@@ -859,6 +859,69 @@ spec:
                 - fieldPath: .groupRef.namespace
                   message: "may not be set: this object must be in the namespace of the group that it names"
                   rule: "!has(self.groupRef.__namespace__)"
+              migration:
+                description: |-
+                  Lets the operator start and stop encryption in steps that lose no traffic. The `direction` of the group and of its
+                  GroupMembers is then the goal. Traffic that flows already stays unencrypted until its members are ready.
+                properties:
+                  holdSeconds:
+                    default: 30
+                    description: >-
+                      Seconds for which the operator watches members before they start to drop
+                      unencrypted packets.
+                    format: int32
+                    maximum: 3600
+                    minimum: 1
+                    type: integer
+                  mode:
+                    default: Automatic
+                    description: "`Automatic`: the operator takes each step as soon as it can. `Paused`: it takes no step towards more encryption."
+                    enum:
+                    - Automatic
+                    - Paused
+                    type: string
+                  onFailure:
+                    default: RollBack
+                    description: |-
+                      What happens if members fail during that time. `RollBack`: they send unencrypted again until you retry. `Hold`: they
+                      stay at their step until the failure is gone.
+                    enum:
+                    - RollBack
+                    - Hold
+                    type: string
+                  openConnections:
+                    default: Wait
+                    description: |-
+                      What happens if a member cannot take over an open connection to a Service. `Wait`: the step waits until the connection
+                      ends. `Reset`: the step goes ahead and breaks the connection.
+                    enum:
+                    - Wait
+                    - Reset
+                    type: string
+                  waves:
+                    description: |-
+                      The order in which namespaces start to encrypt under a rule between members. A wave starts when the earlier ones are
+                      complete. Namespaces that are not listed form the last wave.
+                    items:
+                      description: Namespaces that migrate at the same time.
+                      properties:
+                        namespaces:
+                          description: Names of namespaces.
+                          items:
+                            maxLength: 63
+                            minLength: 1
+                            type: string
+                          maxItems: 1000
+                          minItems: 1
+                          type: array
+                          x-kubernetes-list-type: set
+                      required:
+                      - namespaces
+                      type: object
+                    maxItems: 32
+                    type: array
+                    x-kubernetes-list-type: atomic
+                type: object
               multicastDelivery:
                 default: Multicast
                 description: |-
@@ -1349,6 +1412,11 @@ spec:
             - fieldPath: .registration.gdoi.mode
               message: "`registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey' or `authentication.certificate.issuer` is 'Secret'"
               rule: "!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled' || self.authentication.mode == 'PreSharedKey' || (has(self.authentication.certificate) && self.authentication.certificate.issuer == 'Secret')"
+            - fieldPath: .migration
+              message: >-
+                may not be set with `externalKeyServers` or `registration.gdoi`; change
+                `direction` by hand
+              rule: "!has(self.migration) || (!has(self.externalKeyServers) && (!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled'))"
             - fieldPath: .allowedNamespaces
               message: >-
                 other namespaces can be allowed only when `authentication.mode` is
@@ -1360,7 +1428,7 @@ spec:
             description: What is. Written by the operator only.
             properties:
               conditions:
-                description: "Ready, KeyServersAvailable, PolicyAccepted, SigningKeyReady, KeysCurrent; and while they hold: Reconciling, Stalled, Paused, MembersAhead, PodsLeftBehind, SecurityReduced."
+                description: "Ready, KeyServersAvailable, PolicyAccepted, SigningKeyReady, KeysCurrent; and while they hold: Reconciling, Stalled, Paused, MembersAhead, PodsLeftBehind, SecurityReduced. With `migration`: Migrated."
                 items:
                   properties:
                     lastTransitionTime:
@@ -1597,6 +1665,53 @@ spec:
                     description: Registered of expected, such as `12/12`.
                     maxLength: 32
                     type: string
+                type: object
+              migration:
+                description: >-
+                  The step of the rules with networks, if the group has `migration`. All members
+                  take it together.
+                properties:
+                  failure:
+                    description: The failure that holds the migration, or that rolled it back.
+                    maxLength: 8192
+                    type: string
+                  from:
+                    description: >-
+                      A step of a migration. Two pods use the lower one of their steps with each
+                      other.
+                    enum:
+                    - InboundOnly
+                    - InboundOptional
+                    - Bidirectional
+                    - Strict
+                    type: string
+                  lastHandledRetry:
+                    description: |-
+                      A hash of the annotation `getvpn.dev/retry-requested-at` at the time of a rollback. The migration starts again when the
+                      annotation changes.
+                    maxLength: 64
+                    type: string
+                  sinceTime:
+                    description: When the current step started.
+                    format: date-time
+                    type: string
+                  step:
+                    description: |-
+                      The current step. `InboundOnly`: members send unencrypted. `InboundOptional`: they encrypt, and still accept unencrypted
+                      packets. `Bidirectional`: they drop those. `Strict`: they also refuse connections from outsiders.
+                    enum:
+                    - InboundOnly
+                    - InboundOptional
+                    - Bidirectional
+                    - Strict
+                    type: string
+                  waitingFor:
+                    description: What the migration waits for.
+                    maxLength: 8192
+                    type: string
+                required:
+                - sinceTime
+                - step
                 type: object
               namespaces:
                 description: |-

@@ -40,6 +40,8 @@ spec:
       serviceAccountName: getvpn-node-agent
       # It asks whether its DaemonSet is there when it ends: the network plugin goes with the installation, and stays in an upgrade.
       automountServiceAccountToken: true
+      # To keep the connections of running pods open, it changes the node's connection tracking table. It listens on no port.
+      hostNetwork: true
       enableServiceLinks: false
       priorityClassName: system-node-critical
       terminationGracePeriodSeconds: 30

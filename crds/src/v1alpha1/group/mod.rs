@@ -13,6 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::field::{GroupRef, IMMUTABLE, default_is_empty_object, int, local_group_ref, long};
+use super::migration::Migration;
 
 pub use access::*;
 pub use external::*;
@@ -121,6 +122,10 @@ pub use status::*;
     validation = Rule::new("!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled' || self.authentication.mode == 'PreSharedKey' || (has(self.authentication.certificate) && self.authentication.certificate.issuer == 'Secret')")
         .message("`registration.gdoi.mode` must be 'Disabled' unless `authentication.mode` is 'PreSharedKey' or `authentication.certificate.issuer` is 'Secret'")
         .field_path(".registration.gdoi.mode"),
+    // C68
+    validation = Rule::new("!has(self.migration) || (!has(self.externalKeyServers) && (!has(self.registration.gdoi) || self.registration.gdoi.mode == 'Disabled'))")
+        .message("may not be set with `externalKeyServers` or `registration.gdoi`; change `direction` by hand")
+        .field_path(".migration"),
     // C65
     validation = Rule::new("!has(self.allowedNamespaces) || self.allowedNamespaces.from == 'Same' || (self.authentication.mode == 'Certificate' && (!has(self.authentication.certificate) || self.authentication.certificate.issuer == 'Internal'))")
         .message("other namespaces can be allowed only when `authentication.mode` is 'Certificate' and the issuer is 'Internal'")
@@ -140,6 +145,10 @@ pub struct GetVpnGroupSpec {
     /// traffic but still send unencrypted, so that you can migrate an existing network step by step.
     #[serde(default)]
     pub direction: Direction,
+    /// Lets the operator start and stop encryption in steps that lose no traffic. The `direction` of the group and of its
+    /// GroupMembers is then the goal. Traffic that flows already stays unencrypted until its members are ready.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<Migration>,
     /// How members send multicast traffic. `Multicast`: unchanged, in one packet that the network must deliver to all
     /// receivers. `HeadEndReplication`: the sender makes a copy for every other member and sends it by unicast, for networks
     /// without multicast, as most pod networks are. Costs the sender one packet for each member.

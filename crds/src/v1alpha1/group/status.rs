@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::super::condition::{conditions, date_time, never_observed, observed_generation};
 use super::super::field::{Ordinal, StringMap, default_is_empty_object, string_map};
+use super::super::migration::MigrationStatus;
 
 /// State of a group.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, KubeSchema)]
@@ -18,7 +19,7 @@ pub struct GetVpnGroupStatus {
     #[serde(default = "never_observed")]
     #[schemars(schema_with = "observed_generation")]
     pub observed_generation: i64,
-    /// Ready, KeyServersAvailable, PolicyAccepted, SigningKeyReady, KeysCurrent; and while they hold: Reconciling, Stalled, Paused, MembersAhead, PodsLeftBehind, SecurityReduced.
+    /// Ready, KeyServersAvailable, PolicyAccepted, SigningKeyReady, KeysCurrent; and while they hold: Reconciling, Stalled, Paused, MembersAhead, PodsLeftBehind, SecurityReduced. With `migration`: Migrated.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schemars(schema_with = "conditions")]
     pub conditions: Vec<Condition>,
@@ -34,6 +35,9 @@ pub struct GetVpnGroupStatus {
     /// The policy made from the group's SecurityAssociations.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<PolicyStatus>,
+    /// The step of the rules with networks, if the group has `migration`. All members take it together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<MigrationStatus>,
     /// State of the keys, without key material.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keys: Option<KeysStatus>,

@@ -4,9 +4,12 @@ use std::io;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use crds::enrolment::{GroupReport, MemberReport, WATCH, WatchAnswer, WatchRequest};
-use crds::feed::{IDLE_TIMEOUT, Join, MAX_RESPONSE_BYTES, Request, Response, encode};
+use crds::enrolment::{
+    GroupReport, MOST_WAIT_SECONDS, MemberReport, WATCH, WatchAnswer, WatchRequest,
+};
+use crds::feed::{Flow, IDLE_TIMEOUT, Join, MAX_RESPONSE_BYTES, Report, Request, Response, encode};
 use crds::node_member::{CHANGES, Changes, Running};
+use crds::v1alpha1::{ExposureReason, FlowDirection};
 use gm_sidecar::pod::OnNode;
 use gm_sidecar::pod::operator::Operator;
 use runtime::json_lines::{self, Outgoing, Sender};
@@ -17,9 +20,10 @@ use tokio::task::JoinSet;
 use super::objects::{Pod, Population};
 use crate::cluster::{Cluster, NODES, SYSTEM};
 
-/// A member waits this long for a new configuration before it asks again.
-const POLL_SECONDS: u32 = 60;
-const POLL_INTERVAL: Duration = Duration::from_secs(POLL_SECONDS as u64);
+/// The members start over this time, and report their flows at this interval.
+const INTERVAL: Duration = Duration::from_secs(60);
+/// A member on a node waits this long for a new configuration before it asks again.
+const POLL_TIMEOUT: Duration = Duration::from_secs(MOST_WAIT_SECONDS as u64);
 
 /// The running agents, by node. If one request fails, all of them stop.
 pub(super) struct Agents(Vec<(Sender, TempDir)>);
@@ -47,7 +51,7 @@ fn join(pod: &Pod, confirmed: bool) -> Request {
     })
 }
 
-/// Starts the agents in the network of a real node. It returns after one poll interval, over which the members start.
+/// Starts the agents in the network of a real node. It returns when their members have started and settled.
 pub(super) fn start(cluster: &Cluster, population: &Population) -> Result<Agents> {
     let files = cluster.json(&["-n", SYSTEM, "configmap", crds::pod::ENROLMENT_CONFIG_MAP])?;
     let executor = tokio::runtime::Builder::new_current_thread()
@@ -75,19 +79,24 @@ pub(super) fn start(cluster: &Cluster, population: &Population) -> Result<Agents
         {
             sender.try_send(encode(&join(pod, true)))?;
             running.pods.push(pod.name.clone());
-            let delay = POLL_INTERVAL.mul_f64(index as f64 / population.pods.len() as f64);
+            let delay = INTERVAL.mul_f64(index as f64 / population.pods.len() as f64);
             tasks.spawn(poll_configuration(operator.clone(), pod.clone(), delay));
+            tasks.spawn(report_flows(sender.clone(), pod.name.uid.clone(), delay));
         }
         tasks.spawn(poll_node(operator.clone(), running));
         tasks.spawn(follow_feed(operator, sender.clone(), outgoing));
         agents.push((sender, directory));
     }
     let network = e2e_cluster::names::of(&cluster.place, NODES[0]);
+    // It is removed at the end of the run.
+    let files = agents[0].1.path().to_owned();
     std::thread::spawn(move || {
         let ended = inside(&network, || Ok(executor.block_on(tasks.join_next())));
-        eprintln!("the agents have stopped: {ended:?}");
+        if files.exists() {
+            eprintln!("the agents have stopped: {ended:?}");
+        }
     });
-    std::thread::sleep(POLL_INTERVAL);
+    std::thread::sleep(2 * INTERVAL);
     Ok(Agents(agents))
 }
 
@@ -109,9 +118,31 @@ async fn follow_feed(operator: Operator, sender: Sender, outgoing: Outgoing) -> 
     .await?)
 }
 
+/// Reports three unencrypted flows as often as a member does.
+async fn report_flows(sender: Sender, pod: String, delay: Duration) -> Result<()> {
+    let flow = |port| Flow {
+        reason: ExposureReason::Exception,
+        direction: FlowDirection::Inbound,
+        peer: [198, 19, 1, 1].into(),
+        protocol: 6,
+        port,
+    };
+    let flows = [53, 8080, 9446].map(|port| (flow(port), 0)).into();
+    let line = encode(&Request::Report(Report {
+        pod,
+        flows,
+        ..Report::default()
+    }));
+    tokio::time::sleep(delay).await;
+    loop {
+        sender.try_send(line.clone())?;
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
 async fn poll_node(operator: Operator, running: Running) -> Result<()> {
     loop {
-        let _: Option<Changes> = operator.post(CHANGES, &running, POLL_INTERVAL).await?;
+        let _: Option<Changes> = operator.post(CHANGES, &running, INTERVAL).await?;
     }
 }
 
@@ -131,15 +162,18 @@ async fn poll_configuration(operator: Operator, pod: Pod, delay: Duration) -> Re
     };
     let mut request = WatchRequest {
         revision: String::new(),
-        wait_seconds: POLL_SECONDS,
+        // The first waits differ, so that the requests are spread as in a cluster that has run for a while.
+        wait_seconds: 1 + delay.subsec_millis() * MOST_WAIT_SECONDS / 1000,
         report,
     };
     tokio::time::sleep(delay).await;
     loop {
         if let Some(WatchAnswer { revision, .. }) =
-            operator.post(WATCH, &request, POLL_INTERVAL).await?
+            operator.post(WATCH, &request, POLL_TIMEOUT).await?
         {
             request.revision = revision;
+        } else {
+            request.wait_seconds = MOST_WAIT_SECONDS;
         }
     }
 }

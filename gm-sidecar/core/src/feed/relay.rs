@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crds::feed::{Join, Line, Publisher, Request, Response, Update, encode};
+use crds::feed::{Join, Line, Publisher, Report, Request, Response, Update, encode};
 
 /// A message that a [`Relay`] wants to send.
 #[derive(Debug, PartialEq, Eq)]
@@ -53,6 +53,12 @@ impl Relay {
             Request::Join(join) => {
                 self.pods.insert(id, join.clone());
                 self.outputs.push(Output::Operator(Request::Join(join)));
+            }
+            Request::Report(report) => {
+                if let Some(pod) = self.pods.get(&id).map(|join| join.pod.clone()) {
+                    self.outputs
+                        .push(Output::Operator(Request::Report(Report { pod, ..report })));
+                }
             }
             // A member leaves by closing its stream.
             Request::Leave(_) => {}

@@ -11,8 +11,9 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crds::feed::{Items, Response};
+use crds::v1alpha1::MigrationStep;
 
-/// The UDP port of hellos. The receiver drops them after it has learned their source.
+/// The UDP port of hellos and probes. Hellos are empty, and the receiver drops them after it has learned their source.
 pub const HELLO_PORT: u16 = 10_849;
 
 /// How long a member treats the source of an authentic packet as a member, although its roster lacks the address.
@@ -33,6 +34,8 @@ pub struct Replica {
     items: Option<Items>,
     /// Addresses that a snapshot lacked, and when they expire.
     retained: BTreeMap<IpAddr, Instant>,
+    /// The pod's own addresses with their last step. A running pod has a member shortly before and after it is on the roster.
+    own: BTreeMap<IpAddr, MigrationStep>,
     /// The members that may not know this pod. `None` until the operator has admitted it.
     behind: Option<Vec<IpAddr>>,
     rounds: u8,
@@ -62,13 +65,34 @@ impl Changes {
 }
 
 impl Replica {
+    /// Returns the replica of a pod with these addresses, which is at `step` until the roster lists it.
+    pub fn new(addresses: &[IpAddr], step: MigrationStep) -> Self {
+        Self {
+            own: addresses.iter().map(|it| (*it, step)).collect(),
+            ..Self::default()
+        }
+    }
+
     /// Applies a message. If it returns changes, the caller writes them to the kernel and then acknowledges the message.
     pub fn handle(&mut self, response: Response, now: Instant) -> Option<Changes> {
+        let changes = self.apply(response, now)?;
+        let items = self.items.as_ref()?;
+        for (address, step) in &mut self.own {
+            if items.members.contains(address) {
+                *step = items.steps.get(address).copied().unwrap_or_default();
+            }
+        }
+        Some(changes)
+    }
+
+    fn apply(&mut self, response: Response, now: Instant) -> Option<Changes> {
         match response {
             Response::Snapshot(items) => {
                 let old = self.items.take().unwrap_or_default();
                 self.retained.retain(|it, _| !items.members.contains(it));
                 let missing = old.members.difference(&items.members);
+                let missing =
+                    missing.filter(|it| old.steps.get(it) != Some(&MigrationStep::InboundOnly));
                 self.retained
                     .extend(missing.map(|address| (*address, now + SNAPSHOT_GRACE)));
                 self.items = Some(items);
@@ -115,6 +139,34 @@ impl Replica {
             || self.retained.contains_key(&address)
     }
 
+    /// Returns the step of a member, or of the pod itself.
+    fn step(&self, address: IpAddr) -> Option<MigrationStep> {
+        let listed = self.items.as_ref().and_then(|it| it.steps.get(&address));
+        let known = listed.or(self.own.get(&address)).copied();
+        known.or_else(|| {
+            self.contains(address)
+                .then_some(MigrationStep::Bidirectional)
+        })
+    }
+
+    /// Returns the addresses whose step is lower than `Bidirectional`. A member of several groups has its highest step.
+    pub fn steps(replicas: &[&Self]) -> BTreeMap<IpAddr, MigrationStep> {
+        let addresses = replicas.iter().flat_map(|replica| {
+            let listed = replica.items.iter().flat_map(|it| it.steps.keys());
+            listed.chain(replica.own.keys()).copied()
+        });
+        let highest = |address| {
+            Some((
+                address,
+                replicas.iter().filter_map(|it| it.step(address)).max()?,
+            ))
+        };
+        let steps = addresses.filter_map(highest);
+        steps
+            .filter(|(_, step)| *step < MigrationStep::Bidirectional)
+            .collect()
+    }
+
     /// Returns whether the pod may start: every member has confirmed that it knows the pod, or has been sent hellos.
     pub fn is_admitted(&self) -> bool {
         self.rounds >= FIRST_ROUNDS
@@ -158,5 +210,44 @@ impl Replica {
     /// Returns when [`Self::hellos`] is due.
     pub fn next_hello(&self) -> Option<Instant> {
         self.next_round
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use MigrationStep::{InboundOnly, InboundOptional};
+
+    use super::*;
+
+    const OWN: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 1, 0, 1));
+
+    fn list(replica: &mut Replica, members: &[IpAddr], step: Option<MigrationStep>) {
+        let items = Items {
+            members: members.iter().copied().collect(),
+            steps: step.map(|it| (OWN, it)).into_iter().collect(),
+            ..Items::default()
+        };
+        replica.handle(Response::Snapshot(items), Instant::now());
+    }
+
+    #[test]
+    fn a_pod_keeps_its_step_while_the_roster_does_not_list_it() {
+        let mut replica = Replica::new(&[OWN], InboundOnly);
+        list(&mut replica, &[], None);
+        assert_eq!(Replica::steps(&[&replica]), [(OWN, InboundOnly)].into());
+        for step in [Some(InboundOptional), None, Some(InboundOnly)] {
+            list(&mut replica, &[OWN], step);
+            list(&mut replica, &[], None);
+            assert_eq!(Replica::steps(&[&replica]).remove(&OWN), step);
+        }
+    }
+
+    #[test]
+    fn the_migration_of_one_group_does_not_lower_the_step_in_another() {
+        let (mut migrating, mut complete) = (Replica::default(), Replica::default());
+        list(&mut migrating, &[OWN], Some(InboundOnly));
+        assert_eq!(Replica::steps(&[&migrating, &complete]).len(), 1);
+        list(&mut complete, &[OWN], None);
+        assert_eq!(Replica::steps(&[&migrating, &complete]).len(), 0);
     }
 }

@@ -61,6 +61,24 @@ impl Translations {
         entries.map(|(target, entry)| (*target, entry.slots.as_slice()))
     }
 
+    /// Returns the endpoints for new TCP connections to `address`, if the pod translates it.
+    pub fn tcp_endpoints(
+        &self,
+        address: SocketAddr,
+        nodes: &BTreeSet<IpAddr>,
+    ) -> Option<&[SocketAddr]> {
+        let find = |at| {
+            self.entries.get(&Target {
+                family: Family::of(address.ip()),
+                address: at,
+                protocol: ServiceProtocol::Tcp,
+                port: address.port(),
+            })
+        };
+        let node_port = || find(None).filter(|_| nodes.contains(&address.ip()));
+        Some(&find(Some(address.ip())).or_else(node_port)?.slots)
+    }
+
     /// Follows the ports of `sources`, and selects endpoints again for the keys that `has_changed`. If several ports have the
     /// same target, the first one gets it.
     pub fn update(

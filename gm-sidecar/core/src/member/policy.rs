@@ -24,6 +24,8 @@ pub(super) struct GroupPolicy {
     numbered: Vec<(TrafficSelector, TrafficSelector)>,
     /// Whether the group has its members send unencrypted.
     pub(super) receive_only: bool,
+    /// Whether the group has its members accept unencrypted packets, because it migrates.
+    accepts_unencrypted: bool,
     pub(super) revision: Option<u64>,
     pub(super) sender_id_bits: Option<u8>,
     /// Delay until senders use a new SA that states none of its own (GWP_ATD).
@@ -50,6 +52,11 @@ impl GroupPolicy {
         let list = group_wide.and_then(|policy| policy.access_list.as_ref());
         if let Some(list) = list {
             self.rules = list.entries.iter().filter_map(rule).collect();
+            let marker = AddressRange::network(crds::policy::ACCEPT_UNENCRYPTED);
+            let is_marker = |it: &mut Rule| {
+                it.action == Action::Clear && it.selector == Selector::between(marker, marker)
+            };
+            self.accepts_unencrypted = self.rules.extract_if(.., is_marker).count() > 0;
             allow_hellos(&mut self.rules);
             self.listed = true;
         } else if !self.listed {
@@ -157,6 +164,7 @@ impl GroupPolicy {
     pub(super) fn refuses_clear(&self, direction: MemberDirection) -> bool {
         self.direction(direction) == Direction::Both
             && direction != MemberDirection::InboundOptional
+            && !(direction == MemberDirection::Inherit && self.accepts_unencrypted)
     }
 }
 

@@ -4,6 +4,7 @@ use operator_core::group_member::coverage::{NO_PERMIT_RULE, TRAFFIC_IN_CLEAR};
 use operator_core::group_member::pods::NODE_AGENT_UNAVAILABLE;
 use operator_core::group_member::selector::SELECTOR_FITS_NO_POD;
 use operator_core::key_server::status::KEY_SERVER_MISMATCH;
+use operator_core::migration::MIGRATING;
 use serde_json::Value;
 
 use super::{Finding, Severity, about, items, named, text};
@@ -18,6 +19,10 @@ const TELLING_REASONS: &[(&str, &str)] = &[
 
 /// What to do about reasons of which an object's Events tell nothing.
 const REMEDIES: &[(&str, &str)] = &[
+    (
+        MIGRATING,
+        "`kubectl getvpn migration` shows what each step waits for",
+    ),
     (
         KEY_SERVER_MISMATCH,
         "delete the PersistentVolumeClaim and the pod of the key server that is not admitted, as docs/how-to/runbooks/quorum-at-risk.md shows: with an empty volume it joins the others",
@@ -66,6 +71,7 @@ pub(super) fn diagnose(object: &Value, findings: &mut Vec<Finding>) {
                 | "Registered"
                 | "PolicyInSync"
                 | "VersionCurrent"
+                | "Migrated"
         );
         // `Ready` repeats what another condition says with the cause, but for a few causes of its own.
         let repeated = aspect == "Ready"

@@ -1,38 +1,34 @@
 //! `protect` and `unprotect`. Both can be repeated after a failure or a timeout.
 
+mod progress;
+mod workloads;
+
 use std::collections::BTreeSet;
 use std::process::ExitCode;
-use std::time::Instant;
 
-use crds::v1alpha1::{GetVpnGroup, GroupMember, MemberPlacement, SecurityAssociation};
-use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, StatefulSet};
+use crds::v1alpha1::{
+    GetVpnGroup, GroupMember, MemberDirection, MemberPlacement, SecurityAssociation,
+};
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use operator_core::group_member::coverage::TRAFFIC_IN_CLEAR;
-use operator_core::group_member::pods::{has_ended, has_member_on_node, is_going};
+use operator_core::group_member::pods::has_member_on_node;
 use operator_core::labels;
 use operator_core::protection::{CREATED_BY, MEMBER, disallow, is_ours, listed};
-use operator_core::selection::{PodLabels, takes_part};
 use operator_core::sharing::GroupKey;
 use runtime::clock;
 use serde_json::{Value, json};
 
 use super::Session;
 use crate::cli::{Protect, Targets};
-use crate::cluster::connection::{Connection, Kind};
+use crate::cluster::connection::{Connection, Kind, merge};
 use crate::cluster::error::ClusterError;
 use crate::cluster::protection;
-use crate::cluster::table::{items, whole};
-use crate::command::delivery::POLL_INTERVAL;
+use crate::cluster::table::whole;
 use crate::command::{Failure, verdict};
-
-/// The annotation that `kubectl rollout restart` sets.
-const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
-
-/// `Err` describes what is still missing.
-type Progress = Result<(), String>;
+use progress::{all_registered, condition, migrated, status, wait};
+use workloads::{is_member, pods, recreate_hint, restart};
 
 impl Session {
     pub(super) async fn protect(&self, arguments: Protect) -> Result<ExitCode, Failure> {
@@ -40,6 +36,7 @@ impl Session {
             targets,
             group,
             placement,
+            hold_seconds,
             dry_run,
         } = arguments;
         let to = &self.connection;
@@ -47,7 +44,11 @@ impl Session {
         let namespaces = BTreeSet::from_iter(targets.namespaces);
         let mut random = [0; 4];
         runtime::entropy::fill(&mut random);
-        let [group, association] = plan.group_resources(&namespaces, random);
+        let [mut group, association] = plan.group_resources(&namespaces, random);
+        let migration = hold_seconds.map(|seconds| json!({ "holdSeconds": seconds }));
+        if let Some(migration) = &migration {
+            group["spec"]["migration"] = migration.clone();
+        }
         if dry_run {
             let mut items = if plan.existing.is_none() {
                 vec![group, association]
@@ -65,6 +66,15 @@ impl Session {
             // The group comes last, so that a repeated command finds both or creates both.
             create::<SecurityAssociation>(to, &association).await?;
             create::<GetVpnGroup>(to, &group).await?;
+        } else if migration.is_some() {
+            let patch = json!({ "spec": { "migration": migration } });
+            merge(
+                &home.named::<GetVpnGroup>(),
+                name,
+                patch,
+                "change the group's `migration`",
+            )
+            .await?;
         }
         patch_group(&home, name, |group| {
             plan.existing = Some(group.clone());
@@ -83,6 +93,8 @@ impl Session {
         }
         for namespace in &namespaces {
             create::<GroupMember>(to, &plan.member(namespace)).await?;
+            // An `unprotect` that was interrupted may have lowered it.
+            set_direction(&to.within(namespace), MemberDirection::Inherit).await?;
             if !labels::has_injection(protection::namespace(to, namespace).await?.labels()) {
                 label_namespace(to, namespace, Some(labels::ENABLED)).await?;
             }
@@ -107,10 +119,11 @@ impl Session {
         for namespace in &namespaces {
             let there = to.within(namespace);
             done &= wait(&format!("pods of {namespace}"), deadline, async || {
-                all_registered(&there).await
+                all_registered(&there, plan.placement).await
             })
             .await?;
         }
+        done = done && migrated(to, &namespaces, deadline).await?;
         if done {
             say!("Traffic between the pods of {what} is encrypted.");
         }
@@ -132,6 +145,14 @@ impl Session {
                     "`protect` was not used on namespace `{namespace}`.\nNothing was changed."
                 ))
             })?);
+        }
+        let migrating = members.iter().filter(|it| it.migration().is_some());
+        let migrating: BTreeSet<String> = migrating.filter_map(ResourceExt::namespace).collect();
+        for namespace in &migrating {
+            set_direction(&to.within(namespace), MemberDirection::InboundOnly).await?;
+        }
+        if !migrated(to, &migrating, deadline).await? {
+            return Ok(verdict(false));
         }
         // New pods get no member from here on. The GroupMember stays until the old ones have left.
         for namespace in &targets.namespaces {
@@ -193,28 +214,15 @@ impl Session {
     }
 }
 
-/// Prints each new state until `check` succeeds. Returns `false` at the deadline.
-async fn wait(
-    what: &str,
-    deadline: Instant,
-    mut check: impl AsyncFnMut() -> Result<Progress, ClusterError>,
-) -> Result<bool, Failure> {
-    let mut printed = String::new();
-    while let Err(state) = check().await? {
-        if clock::now() >= deadline {
-            runtime::complain!(
-                "{what}: timed out: {state}. `kubectl getvpn diagnose` says more; the command can be repeated"
-            );
-            return Ok(false);
-        }
-        if state != printed {
-            say!("{what}: {state}");
-            printed = state;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    say!("{what}: done");
-    Ok(true)
+async fn set_direction(there: &Connection, direction: MemberDirection) -> Result<(), ClusterError> {
+    let patch = json!({ "spec": { "direction": direction } });
+    merge(
+        &there.named::<GroupMember>(),
+        MEMBER,
+        patch,
+        "change the GroupMember's `direction`",
+    )
+    .await
 }
 
 /// Creates an object, unless it exists: a user may have edited it.
@@ -241,20 +249,6 @@ async fn create<K: Kind>(to: &Connection, object: &Value) -> Result<(), Failure>
         say!("{what}: created");
     }
     Ok(())
-}
-
-/// Merges `patch` into an object, unless the object is gone.
-async fn merge<K>(api: &Api<K>, name: &str, patch: Value, doing: &str) -> Result<(), ClusterError>
-where
-    K: Clone + std::fmt::Debug + serde::de::DeserializeOwned,
-{
-    match api
-        .patch(name, &PatchParams::default(), &Patch::Merge(patch))
-        .await
-    {
-        Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
-        result => result.map(drop).map_err(ClusterError::api(doing)),
-    }
 }
 
 /// Applies the merge patch that `change` returns for a group, again after a conflict. Returns the group, if it exists.
@@ -308,133 +302,4 @@ async fn label_pod(
 ) -> Result<(), ClusterError> {
     let patch = json!({ "metadata": { "labels": { labels::INJECT: value } } });
     merge(&there.named::<Pod>(), name, patch, "label a pod").await
-}
-
-/// Returns the status of an object, or `null` until the operator has seen its current spec.
-async fn status<K: Kind + serde::Serialize>(
-    there: &Connection,
-    name: &str,
-) -> Result<Value, ClusterError> {
-    let object = there.named::<K>().get(name).await;
-    let mut object =
-        json!(object.map_err(ClusterError::api(format!("read {} {name}", K::kind(&()))))?);
-    let is_current = object["status"]["observedGeneration"] == object["metadata"]["generation"];
-    Ok(if is_current {
-        object["status"].take()
-    } else {
-        Value::Null
-    })
-}
-
-fn condition(status: &Value, kind: &str) -> Progress {
-    let mut conditions = status["conditions"].as_array().into_iter().flatten();
-    let found = conditions
-        .find(|it| it["type"] == kind)
-        .ok_or("waiting for the operator")?;
-    // Pods in the network of their node can never be members, and do not keep the others from it.
-    if found["status"] == "True" || found["reason"] == "HostNetwork" {
-        return Ok(());
-    }
-    Err(found["message"].as_str().unwrap_or_default().to_owned())
-}
-
-/// Returns the pods of a namespace that can be members. Terminating pods count, because they still send.
-async fn pods(there: &Connection) -> Result<Vec<Pod>, ClusterError> {
-    let mut pods: Vec<Pod> = there.list(None, "list pods").await?;
-    let has_own_network = |pod: &Pod| {
-        pod.spec
-            .as_ref()
-            .is_some_and(|it| it.host_network != Some(true))
-    };
-    pods.retain(|pod| {
-        !has_ended(pod)
-            && has_own_network(pod)
-            && (is_member(pod) || takes_part(PodLabels::of(&pod.metadata)))
-    });
-    Ok(pods)
-}
-
-fn is_member(pod: &Pod) -> bool {
-    labels::role(&pod.metadata) == Some(labels::MEMBER)
-}
-
-fn recreate_hint(pod: &Pod) -> String {
-    if is_going(pod) {
-        return format!("; `{}` is terminating", pod.name_any());
-    }
-    let kinds = ["ReplicaSet", "StatefulSet", "DaemonSet"];
-    if has_member_on_node(pod)
-        || pod
-            .owner_references()
-            .iter()
-            .any(|it| kinds.contains(&it.kind.as_str()))
-    {
-        return String::new();
-    }
-    format!(
-        "; no workload restarts `{}`, so create it again if this does not change",
-        pod.name_any()
-    )
-}
-
-async fn all_registered(there: &Connection) -> Result<Progress, ClusterError> {
-    let (pods, status) = (
-        pods(there).await?,
-        status::<GroupMember>(there, MEMBER).await?,
-    );
-    let (all, registered) = (
-        pods.iter().filter(|it| !is_going(it)).count() as u64,
-        status["pods"]["registered"].as_u64().unwrap_or(0),
-    );
-    // An existing group may have no rule for these pods.
-    if let Some(found) = items(&status["conditions"])
-        .find(|it| it["type"] == TRAFFIC_IN_CLEAR && it["status"] == "True")
-    {
-        return Ok(Err(found["message"]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned()));
-    }
-    let outsider = pods.iter().find(|pod| !is_member(pod));
-    if outsider.is_none() && registered >= all {
-        return Ok(Ok(()));
-    }
-    let hint = outsider.map(recreate_hint).unwrap_or_default();
-    Ok(Err(format!("{registered} of {all} have keys{hint}")))
-}
-
-/// Restarts the Deployments, StatefulSets and DaemonSets that have a pod for which `needs_restart` holds.
-async fn restart(there: &Connection, needs_restart: impl Fn(&Pod) -> bool) -> Result<(), Failure> {
-    let mut workloads = BTreeSet::new();
-    for pod in pods(there)
-        .await?
-        .iter()
-        .filter(|it| !is_going(it) && needs_restart(it))
-    {
-        // The ReplicaSet of a Deployment has the Deployment's name and this suffix.
-        let suffix = pod
-            .labels()
-            .get("pod-template-hash")
-            .map(|hash| format!("-{hash}"));
-        for owner in pod.owner_references() {
-            let deployment = suffix.as_ref().and_then(|it| owner.name.strip_suffix(it));
-            workloads.insert(match deployment.filter(|_| owner.kind == "ReplicaSet") {
-                Some(name) => ("Deployment".to_owned(), name.to_owned()),
-                None => (owner.kind.clone(), owner.name.clone()),
-            });
-        }
-    }
-    let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
-    for (kind, name) in workloads {
-        let patch = json!({ "spec": { "template": { "metadata": { "annotations": { RESTARTED_AT: now.to_string() } } } } });
-        let doing = "restart a workload";
-        match kind.as_str() {
-            "Deployment" => merge(&there.named::<Deployment>(), &name, patch, doing).await?,
-            "StatefulSet" => merge(&there.named::<StatefulSet>(), &name, patch, doing).await?,
-            "DaemonSet" => merge(&there.named::<DaemonSet>(), &name, patch, doing).await?,
-            _ => continue,
-        }
-        say!("{kind} {}/{name}: restarted", there.namespace);
-    }
-    Ok(())
 }

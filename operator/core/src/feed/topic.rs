@@ -1,12 +1,21 @@
 //! The feed of one group: its roster, its subscribers, and the barrier for new pods.
 
+mod reports;
+mod roster;
+
+use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crds::feed::{HEARTBEAT_INTERVAL, Join, Line, Publisher, Request, Response, Update, encode};
+use crds::feed::{
+    HEARTBEAT_INTERVAL, Items, Join, Line, Publisher, Report, Request, Response, Update, encode,
+};
+use crds::v1alpha1::MigrationStep;
 
 use super::Cluster;
+pub use reports::PodState;
 
 /// How long a new pod waits for the acknowledgements of the others. After that it tells them about itself with hellos.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,17 +44,32 @@ pub struct Topic {
     streams: BTreeMap<u64, Subscriber>,
     /// The pods on the roster, by UID.
     pods: HashMap<String, Entry>,
+    /// The same by namespace.
+    namespaces: BTreeMap<String, roster::Listed>,
+    /// The pods with a step or an address that is not published yet, and whether it is an address.
+    changed: Vec<(String, bool)>,
     /// Joins whose pod has not been found yet, by stream and UID.
     joins: BTreeMap<(u64, String), Join>,
     /// The pods that not all members are known to know, by UID.
     barriers: BTreeMap<String, Barrier>,
+    /// The last report of each pod and when it arrived, by stream and UID.
+    reports: HashMap<u64, HashMap<String, (Report, Instant)>>,
+    /// The namespaces and names of the pods that have reported other flows than before.
+    new_flows: BTreeSet<(String, String)>,
     admits_from: Instant,
     last_sent: Instant,
+    next_refresh: Instant,
     outputs: Vec<(u64, Line)>,
 }
 
 #[derive(Debug, Default)]
 struct Entry {
+    namespace: String,
+    name: String,
+    is_terminating: bool,
+    step: MigrationStep,
+    /// The number of the first message that has the step.
+    step_since: u64,
     /// The addresses from the API server and from the node agent.
     addresses: Vec<IpAddr>,
     /// The addresses from the node agent.
@@ -56,8 +80,6 @@ struct Entry {
     stream: Option<u64>,
     /// The last message that its member applied on an earlier stream.
     applied: u64,
-    /// Whether the current call of [`Topic::publish`] has found the pod.
-    is_found: bool,
 }
 
 #[derive(Debug)]
@@ -76,10 +98,15 @@ impl Topic {
             publisher: Publisher::default(),
             streams: BTreeMap::new(),
             pods: HashMap::new(),
+            namespaces: BTreeMap::new(),
+            changed: Vec::new(),
             joins: BTreeMap::new(),
             barriers: BTreeMap::new(),
+            reports: HashMap::new(),
+            new_flows: BTreeSet::new(),
             admits_from: elected + LEADER_DELAY,
             last_sent: now,
+            next_refresh: now,
             outputs: Vec::new(),
         }
     }
@@ -109,12 +136,13 @@ impl Topic {
                 entry.leave(&self.publisher);
             }
             self.joins.retain(|(stream, _), _| *stream != id);
+            self.reports.remove(&id);
             self.publisher.unsubscribe(id);
         }
     }
 
     /// Handles a message. Returns whether it needs a call of [`Self::publish`].
-    pub fn handle_request(&mut self, id: u64, request: Request) -> bool {
+    pub fn handle_request(&mut self, id: u64, request: Request, now: Instant) -> bool {
         match (request, self.streams.get(&id)) {
             (Request::Ack, _) => self.publisher.ack(id),
             (Request::Join(join), Some(Subscriber::Sidecar { uid, .. })) => {
@@ -135,8 +163,13 @@ impl Topic {
                 if let Some(entry) = self.pods.get_mut(&uid).filter(|it| it.stream == Some(id)) {
                     entry.leave(&self.publisher);
                 }
+                self.reports.get_mut(&id).and_then(|it| it.remove(&uid));
                 self.joins.remove(&(id, uid));
             }
+            (Request::Report(report), Some(Subscriber::Sidecar { uid, .. })) => {
+                self.handle_report(id, uid.clone(), report, now)
+            }
+            (Request::Report(report), _) => self.handle_report(id, report.pod.clone(), report, now),
             (Request::Join(_), _) => {}
         }
         false
@@ -144,73 +177,41 @@ impl Topic {
 
     /// Sends what has changed in `cluster`. `participants` are the namespaces that take part in the group.
     pub fn publish(&mut self, cluster: &Cluster, participants: &BTreeSet<String>, now: Instant) {
-        let mut joins: HashMap<String, Vec<(u64, Join)>> = HashMap::new();
-        for ((id, uid), join) in std::mem::take(&mut self.joins) {
-            joins.entry(uid).or_default().push((id, join));
-        }
-        let (mut changed, mut host_ports) = (Vec::new(), Vec::new());
-        for pod in cluster.namespaces.values().flat_map(|it| &it.pods) {
-            // A pod whose GroupMembers were deleted keeps its keys and its rules.
-            let stays = pod.groups.is_empty() && self.pods.contains_key(&pod.uid);
-            if !pod.groups.contains(&self.group) && !stays {
-                continue;
-            }
-            let entry = self.pods.entry(pod.uid.clone()).or_default();
-            for (id, join) in joins.remove(&pod.uid).unwrap_or_default() {
-                if matches!(self.streams.get(&id), Some(Subscriber::Agent { node }) if *node != pod.node)
-                {
-                    continue;
-                }
-                entry.leave(&self.publisher);
-                (entry.stream, entry.claimed) = (Some(id), join.addresses);
-                if !join.confirmed {
-                    let due = now + BARRIER_TIMEOUT;
-                    self.barriers
-                        .insert(pod.uid.clone(), Barrier { due, behind: None });
-                }
-            }
-            let claimed = entry
-                .claimed
-                .iter()
-                .filter(|it| !pod.addresses.contains(it));
-            let addresses: Vec<IpAddr> = pod.addresses.iter().chain(claimed).copied().collect();
-            if addresses.iter().any(|it| !entry.addresses.contains(it)) {
-                changed.push(&pod.uid);
-            }
-            (entry.addresses, entry.is_found) = (addresses, true);
-            host_ports.extend(pod.host_ports.iter().cloned());
-        }
-        for (uid, waiting) in joins {
-            self.joins.extend(
-                waiting
-                    .into_iter()
-                    .map(|(id, join)| ((id, uid.clone()), join)),
-            );
-        }
-        let gone = self
-            .pods
-            .extract_if(|_, it| !std::mem::take(&mut it.is_found));
-        let gone: BTreeSet<String> = gone.map(|(uid, _)| uid).collect();
+        let gone = self.update_roster(cluster, now);
         self.remove_streams(|_, subscriber| {
             matches!(subscriber, Subscriber::Sidecar { uid, namespace } if gone.contains(uid) || !participants.contains(namespace))
         });
 
-        let members = self.pods.values().flat_map(|it| &it.addresses).copied();
-        let mut items = cluster.items(members.collect(), participants);
-        items.ports.extend(host_ports);
-        let line = match self
-            .publisher
-            .items()
-            .map(|old| Update::between(old, &items))
-        {
-            None => Some(self.publisher.reset(items)),
-            Some(update) if update.is_empty() => None,
-            Some(update) => self.publisher.update(update),
+        let members = self
+            .namespaces
+            .values()
+            .flat_map(|it| &it.addresses)
+            .copied();
+        let (mut items, mut ports) = cluster.items(members.collect(), participants);
+        let host_ports = self.namespaces.values().flat_map(|it| &it.host_ports);
+        ports.extend(host_ports.map(|(key, port)| (key.as_str(), Cow::Borrowed(port))));
+        if self.namespaces.values().any(|it| it.has_steps) {
+            items.steps = self.steps();
+        }
+        let line = match self.publisher.items() {
+            None => Some(
+                self.publisher
+                    .reset(Update::with_ports(&Items::default(), &items, ports).add),
+            ),
+            Some(old) => {
+                let update = Some(Update::with_ports(old, &items, ports));
+                update
+                    .filter(|it| !it.is_empty())
+                    .and_then(|it| self.publisher.update(it))
+            }
         };
         self.broadcast(line, now);
-        for uid in changed {
-            if let Some(entry) = self.pods.get_mut(uid) {
-                entry.since = self.publisher.sequence();
+        for (uid, has_new_address) in self.changed.drain(..) {
+            if let Some(entry) = self.pods.get_mut(&uid) {
+                entry.step_since = self.publisher.sequence();
+                if has_new_address {
+                    entry.since = entry.step_since;
+                }
             }
         }
     }
@@ -230,37 +231,51 @@ impl Topic {
             self.broadcast(line, now);
         }
         let (pods, publisher) = (&self.pods, &self.publisher);
+        // Only members that are connected can acknowledge, so a pod does not wait for the others.
+        let slowest = publisher
+            .subscribers()
+            .map(|id| publisher.applied(id))
+            .min();
+        let lagging = LazyCell::new(|| {
+            let all = pods
+                .iter()
+                .map(|(uid, it)| (it.applied(publisher), uid, &it.addresses));
+            all.filter(|(applied, ..)| *applied < publisher.sequence())
+                .collect::<Vec<_>>()
+        });
+        // All lists are refreshed together, so that the pods are searched once for all of them.
+        if self.next_refresh <= now {
+            self.next_refresh = now + REFRESH_INTERVAL;
+        }
         self.barriers.retain(|uid, barrier| {
             if now < self.admits_from {
                 barrier.due = self.admits_from;
                 return true;
             }
+            if now < barrier.due && barrier.behind.is_some() {
+                return true;
+            }
             let Some((new, stream)) = pods.get(uid).and_then(|it| Some((it, it.stream?))) else {
                 return false;
             };
-            // Only members that are connected can acknowledge, so the pod does not wait for the others.
-            let is_awaited = || {
-                publisher
-                    .subscribers()
-                    .any(|id| publisher.applied(id) < new.since)
-            };
-            if new.addresses.is_empty()
-                || (now < barrier.due && (barrier.behind.is_some() || is_awaited()))
-            {
+            let is_awaited = slowest.is_some_and(|it| it < new.since);
+            if new.addresses.is_empty() || (now < barrier.due && is_awaited) {
                 return true;
             }
-            let others = pods
+            let others = lagging
                 .iter()
-                .filter(|(other, it)| *other != uid && it.applied(publisher) < new.since);
-            let mut behind: Vec<IpAddr> =
-                others.flat_map(|(_, it)| &it.addresses).copied().collect();
+                .filter(|(applied, other, _)| *applied < new.since && *other != uid);
+            let mut behind: Vec<IpAddr> = others
+                .flat_map(|(.., addresses)| *addresses)
+                .copied()
+                .collect();
             behind.sort_unstable();
             if barrier.behind.as_ref() != Some(&behind) {
                 let (pod, behind) = (uid.clone(), behind.clone());
                 self.outputs
                     .push((stream, encode(&Response::Admitted { pod, behind })));
             }
-            barrier.due = now + REFRESH_INTERVAL;
+            barrier.due = self.next_refresh;
             !barrier.behind.insert(behind).is_empty()
         });
         std::mem::take(&mut self.outputs)

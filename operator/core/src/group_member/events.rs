@@ -5,13 +5,14 @@ use crds::v1alpha1::GroupMemberStatus;
 use super::coverage::TRAFFIC_IN_CLEAR;
 use super::pods::NODE_AGENT_UNAVAILABLE;
 use super::status::{INJECTION_ALLOWED, NO_SIDECAR, REGISTERED};
-use crate::conditions::{STALLED, turned};
+use crate::conditions::{MIGRATION_FAILED, STALLED, turned};
 use crate::events::{Notice, Reason};
 
 /// What is to be told. Why a pod with a sidecar has no keys is told of the pod.
 pub fn notices(before: &GroupMemberStatus, after: &GroupMemberStatus) -> Vec<Notice> {
     let new = |kind, status| turned(&before.conditions, &after.conditions, kind, status);
-    let refused = new(STALLED, "True");
+    let mut refused = new(STALLED, "True");
+    let failed = refused.take_if(|it| it.reason == MIGRATION_FAILED);
     // The webhook names each pod in the network of its node.
     let not_allowed = new(INJECTION_ALLOWED, "False").filter(|is| is.reason != "HostNetwork");
     let without = new(REGISTERED, "False")
@@ -20,6 +21,7 @@ pub fn notices(before: &GroupMemberStatus, after: &GroupMemberStatus) -> Vec<Not
     // What differs only in its note is one Event, which counts: the actions tell them apart.
     [
         (Reason::ResourceRefused, "Validate", refused),
+        (Reason::MigrationFailed, "Migrate", failed),
         (Reason::NotInjected, "Validate", not_allowed),
         (Reason::NotInjected, "Observe", without),
         (Reason::TrafficInClear, "Observe", in_clear),

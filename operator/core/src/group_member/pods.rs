@@ -116,6 +116,26 @@ pub fn is_going(pod: &Pod) -> bool {
     has_ended(pod) || pod.metadata.deletion_timestamp.is_some()
 }
 
+/// Returns whether a pod has an address, and is neither terminating nor finished.
+pub fn has_network(pod: &Pod) -> bool {
+    !is_going(pod) && !addresses(pod).is_empty()
+}
+
+/// Returns the kind and the name of the workload that owns a pod.
+pub fn workload(pod: &Pod) -> Option<(&str, &str)> {
+    let owners = pod.metadata.owner_references.as_ref()?;
+    let owner = owners.iter().find(|it| it.controller == Some(true))?;
+    // The ReplicaSet of a Deployment has the Deployment's name and this hash.
+    let hash =
+        labels::get(&pod.metadata, "pod-template-hash").filter(|_| owner.kind == "ReplicaSet");
+    Some(
+        match hash.and_then(|it| owner.name.strip_suffix(it)?.strip_suffix('-')) {
+            Some(name) => ("Deployment", name),
+            None => (&owner.kind, &owner.name),
+        },
+    )
+}
+
 /// Whether the condition `Ready` of a pod holds.
 pub fn is_ready(pod: &Pod) -> bool {
     let mut conditions = pod.status.iter().flat_map(|it| &it.conditions).flatten();

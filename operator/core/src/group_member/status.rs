@@ -123,6 +123,8 @@ pub fn status_with(facts: &Facts<'_>, noticed: Vec<Finding>) -> GroupMemberStatu
         conditions: conditions(&findings, &previous.conditions, generation, &now),
         unhealthy: unhealthy(&judged, &previous.unhealthy, &now),
         pods: Some(pods),
+        migration: previous.migration,
+        exposure: previous.exposure,
     }
 }
 
@@ -219,7 +221,8 @@ fn findings(facts: &Facts<'_>, pods: &[Judged<'_>], noticed: Vec<Finding>) -> Ve
             Finding::new(READY, true, "Ready", words.join("; "))
         }
     };
-    let reconciling = (stalled.is_none() && ready.holds == Holds::False)
+    let is_stalled = stalled.iter().chain(&noticed).any(|it| it.kind == STALLED);
+    let reconciling = (!is_stalled && ready.holds == Holds::False)
         .then(|| Finding::new(RECONCILING, true, "Provisioning", ready.message.clone()));
     let mut findings = vec![ready];
     findings.extend(parts);

@@ -6,7 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 use super::status::{
     KEY_SERVERS_AVAILABLE, KEYS_CURRENT, POLICY_ACCEPTED, SIGNING_KEY_READY, was_formed,
 };
-use crate::conditions::{PAUSED, STALLED, find, holds, turned};
+use crate::conditions::{MIGRATION_PAUSED, PAUSED, STALLED, find, turned};
 use crate::events::{Notice, Reason};
 
 /// What is to be told.
@@ -56,8 +56,9 @@ fn policy(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<Notic
 }
 
 fn pause(before: &GetVpnGroupStatus, after: &GetVpnGroupStatus) -> Option<Notice> {
-    let was = holds(&before.conditions, PAUSED);
-    let (reason, action, done) = match (was, holds(&after.conditions, PAUSED)) {
+    let [was, is] = [before, after]
+        .map(|it| find(&it.conditions, PAUSED).is_some_and(|it| it.reason != MIGRATION_PAUSED));
+    let (reason, action, done) = match (was, is) {
         (false, true) => (Reason::ReconciliationPaused, "Pause", "set"),
         (true, false) => (Reason::ReconciliationResumed, "Resume", "removed"),
         _ => return None,

@@ -14,7 +14,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::inputs::MOST_REPLICAS;
 use super::observed::{Observed, PodState};
-use crate::conditions::{conditions, time_from_millis, whole_seconds};
+use crate::conditions::{Finding, Holds, READY, conditions, time_from_millis, whole_seconds};
 use crate::policy::Summary;
 use crate::{fingerprint, labels, sharing};
 
@@ -36,10 +36,22 @@ const LONGEST_REQUEST: usize = 256;
 const MOST_NAMESPACES: usize = 1000;
 
 pub fn status(facts: &Facts<'_>) -> GetVpnGroupStatus {
+    status_with(facts, Vec::new())
+}
+
+/// Returns the status with further conditions. One that exists already is replaced only if it is a `Ready` that holds.
+pub fn status_with(facts: &Facts<'_>, more: Vec<Finding>) -> GetVpnGroupStatus {
     let previous = facts.previous.cloned().unwrap_or_default();
     let generation = facts.group.metadata.generation.unwrap_or(0);
     let now = whole_seconds(&facts.now);
-    let findings = findings::all(facts);
+    let mut findings = findings::all(facts);
+    for finding in more {
+        match findings.iter_mut().find(|it| it.kind == finding.kind) {
+            Some(old) if old.kind == READY && old.holds == Holds::True => *old = finding,
+            Some(_) => {}
+            None => findings.push(finding),
+        }
+    }
     let key_server_view = facts.key_server_view();
     GetVpnGroupStatus {
         observed_generation: generation,
@@ -54,6 +66,7 @@ pub fn status(facts: &Facts<'_>) -> GetVpnGroupStatus {
             None => previous.sender_ids,
         },
         policy: facts.policy.as_ref().map(policy).or(previous.policy),
+        migration: previous.migration,
         keys: match key_server_view {
             Some(view) => Some(keys(view, previous.keys.as_ref(), &now)),
             None => previous.keys,

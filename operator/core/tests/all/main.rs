@@ -13,6 +13,7 @@ mod member;
 mod member_certificate;
 mod member_configuration;
 mod member_status;
+mod migration;
 mod namespace;
 mod network_policies;
 mod policy;

@@ -410,7 +410,7 @@ fn the_feed_has_services_of_any_namespace_that_lead_to_the_roster() {
         &Selectors::default(),
     );
     let pod = RosterPod {
-        groups: vec!["shop/wan".to_owned()],
+        groups: vec![("shop/wan".to_owned(), Default::default())],
         ..pod.expect("a member")
     };
     let services = feed_services(&[&web, &other], &[&endpoints], &[]);
@@ -419,6 +419,7 @@ fn the_feed_has_services_of_any_namespace_that_lead_to_the_roster() {
             "shop".to_owned(),
             Namespace {
                 pods: vec![pod],
+                revision: None,
                 services,
             },
         )]

@@ -123,7 +123,7 @@ pub struct Failure {
 
 impl Facts<'_> {
     /// The group as the primary sees it.
-    pub(super) fn key_server_view(&self) -> Option<&GroupStatus> {
+    pub fn key_server_view(&self) -> Option<&GroupStatus> {
         let (_, primary) = self.host.as_ref()?.observed.primary()?;
         let name = self.group.metadata.name.as_deref()?;
         primary.groups.iter().find(|group| group.name == name)

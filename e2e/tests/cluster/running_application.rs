@@ -1,0 +1,353 @@
+//! `spec.migration`, `exposure` and `outsiders: Deny` for an application that keeps 200 connections open.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use e2e::cluster::{Cluster, ClusterWatch, Namespace, PodNetwork, Seen, member_pod};
+use serde_json::{Value, json};
+
+use crate::NODES;
+use crate::command_line::Plugin;
+use crate::load::{self, Load, PORT};
+
+const LIMIT: Duration = Duration::from_secs(200);
+/// The pods of each namespace call those of the next one.
+const TIERS: [&str; 3] = ["e2e-running-web", "e2e-running-api", "e2e-running-db"];
+/// The namespace of the group and of the outsiders.
+const HOME: &str = "e2e-running";
+
+/// A namespace with three pods and a Service.
+struct Tier<'a> {
+    space: Namespace<'a>,
+    pods: Vec<(PodNetwork, SocketAddr)>,
+    service: SocketAddr,
+}
+
+impl<'a> Tier<'a> {
+    fn create(cluster: &'a Cluster, name: &str) -> Namespace<'a> {
+        let space = Namespace::new(cluster, name).expect("a namespace");
+        cluster
+            .kubectl(&["label", "namespace", name, "getvpn.dev/injection-"])
+            .expect("labelled");
+        let spec = json!({ "selector": { "app.kubernetes.io/part-of": "app" }, "ports": [{ "port": 80, "targetPort": PORT }] });
+        let service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": { "name": "app" }, "spec": spec });
+        let pods = [0, 1, 2].map(|it| {
+            member_pod(
+                &format!("pod-{it}"),
+                "app",
+                NODES[it % 2],
+                &["sleep", "3600"],
+                "",
+            )
+        });
+        space
+            .apply(&format!("{}---\n{service}", pods.join("---\n")))
+            .expect("applied");
+        space
+    }
+
+    fn start(space: Namespace<'a>) -> Self {
+        let pods = ["pod-0", "pod-1", "pod-2"].map(|name| {
+            let address = space.pod_ready(name, LIMIT).expect("ready");
+            let network = PodNetwork::of(space.cluster, &space.name, name).expect("its network");
+            load::serve(&network);
+            (network, (address, PORT).into())
+        });
+        let service =
+            space.json(&["service", "app"]).expect("the Service")["spec"]["clusterIP"].take();
+        let service = (
+            serde_json::from_value::<IpAddr>(service).expect("an address"),
+            80,
+        )
+            .into();
+        for (network, _) in &pods {
+            Cluster::wait_for("the Service", LIMIT, || {
+                Ok(Some(load::connect(&network.name, service)?))
+            })
+            .expect("served");
+        }
+        Self {
+            space,
+            pods: pods.into(),
+            service,
+        }
+    }
+
+    fn patch(&self, kind: &str, name: &str, spec: &Value) {
+        let patch = json!({ "spec": spec }).to_string();
+        self.space
+            .kubectl(&["patch", kind, name, "--type=merge", "-p", &patch])
+            .expect("patched");
+    }
+}
+
+/// Drops some forwarded packets on all nodes, until it is dropped itself.
+struct NodeFilter<'a>(&'a Cluster, &'static str);
+
+impl<'a> NodeFilter<'a> {
+    fn new(cluster: &'a Cluster, table: &'static str, sources: &[IpAddr], condition: &str) -> Self {
+        let header = if sources[0].is_ipv4() { "ip" } else { "ip6" };
+        let sources = sources
+            .iter()
+            .map(ToString::to_string)
+            .collect::<Vec<_>>()
+            .join(", ");
+        let chain = format!(
+            "type filter hook forward priority 0; {header} saddr {{ {sources} }} {condition} drop;"
+        );
+        for node in *NODES {
+            processes::run(
+                cluster
+                    .on_machine(node, "nft")
+                    .arg(format!("table inet {table} {{ chain c {{ {chain} }}; }}")),
+            )
+            .expect("added");
+        }
+        Self(cluster, table)
+    }
+}
+
+impl Drop for NodeFilter<'_> {
+    fn drop(&mut self) {
+        for node in *NODES {
+            drop(processes::run(
+                self.0
+                    .on_machine(node, "nft")
+                    .args(["delete", "table", "inet", self.1]),
+            ));
+        }
+    }
+}
+
+struct Application<'a> {
+    cluster: &'a Cluster,
+    home: Tier<'a>,
+    tiers: [Tier<'a>; 3],
+}
+
+impl Application<'_> {
+    fn addresses(&self) -> Vec<IpAddr> {
+        self.tiers
+            .iter()
+            .flat_map(|it| &it.pods)
+            .map(|(_, it)| it.ip())
+            .collect()
+    }
+
+    /// Half of the open connections go through Services, and half are idle. An outsider calls the first tier.
+    fn load(&self) -> Load {
+        let mut load = Load::default();
+        for number in 0..200 {
+            let (from, to) = (
+                &self.tiers[number % 3].pods[number / 3 % 3].0,
+                &self.tiers[(number + 1) % 3],
+            );
+            let target = if number % 2 == 0 {
+                to.service
+            } else {
+                to.pods[number / 9 % 3].1
+            };
+            load.keep_open(from, target, number % 4 < 2);
+            if number < 9 {
+                load.reconnect(from, to.service);
+            }
+        }
+        load.keep_open(&self.home.pods[0].0, self.tiers[0].service, false);
+        load.reconnect(&self.home.pods[0].0, self.tiers[0].service);
+        load
+    }
+
+    /// Returns what passes between the members while every connection is used.
+    fn capture(&self, load: &Load, phase: &str) -> Seen {
+        let watch = ClusterWatch::start(self.cluster, &*NODES).expect("captures");
+        watch.protect(self.addresses());
+        load.check(phase);
+        watch.finish().expect("a whole capture")
+    }
+
+    /// Runs `protect` or `unprotect` for all tiers. Returns the exit code and the error output.
+    fn run(&self, command: &str, more: &[&str]) -> (i32, String) {
+        let (started, arguments) = (
+            Instant::now(),
+            [&[command, "namespace", "--timeout=5m"][..], &TIERS, more].concat(),
+        );
+        let (code, output, error) = Plugin::new(&self.home.space).run(&arguments, None);
+        println!("{output}{error}{command} took {:?}", started.elapsed());
+        (code, error)
+    }
+
+    fn protect(&self, hold_seconds: &str) -> (i32, String) {
+        self.run(
+            "protect",
+            &[
+                "--group",
+                &format!("{HOME}/all"),
+                "--hold-seconds",
+                hold_seconds,
+            ],
+        )
+    }
+
+    /// Waits until `kubectl getvpn migration` shows a tier at this step and state, with `reason` in its reason.
+    fn wait_for(&self, tier: usize, step: &str, state: &str, reason: &str) {
+        let started = Instant::now();
+        Cluster::wait_for(&format!("{step}, {state}, {reason}"), LIMIT, || {
+            let rows: Vec<Value> = serde_json::from_str(
+                &Plugin::new(&self.home.space)
+                    .run(&["migration", "-o", "json"], None)
+                    .1,
+            )?;
+            let row = rows
+                .into_iter()
+                .find(|it| it["namespace"] == TIERS[tier])
+                .unwrap_or_default();
+            ensure!(
+                row["step"] == step
+                    && row["state"] == state
+                    && row["reason"].to_string().contains(reason),
+                "{row}"
+            );
+            println!("after {:?}: {row}", started.elapsed());
+            Ok(Some(()))
+        })
+        .expect("reached");
+    }
+
+    /// Three outsiders call the last tier. Two get the printed exceptions, and the third holds the step until it stops.
+    fn deny_outsiders(&self) {
+        let (db, started) = (&self.tiers[2], Instant::now());
+        let (mut allowed, mut third) = (Load::default(), Load::default());
+        allowed.reconnect(&self.home.pods[0].0, db.service);
+        allowed.reconnect(&self.home.pods[1].0, db.pods[0].1);
+        third.reconnect(&self.home.pods[2].0, db.service);
+        let mut preview = Cluster::wait_for("three outsiders", LIMIT, || {
+            let preview = Plugin::new(&db.space).json(&["exposure", "--if-strict"])[0].take();
+            let flows = preview["flows"].as_array().into_iter().flatten();
+            let peers = operator_core::lists::distinct(flows.filter_map(|it| it["peer"].as_str()));
+            ensure!(
+                peers == [0, 1, 2].map(|it| format!("{HOME}/pod-{it}")),
+                "{preview}"
+            );
+            Ok(Some(preview))
+        })
+        .expect("named");
+        println!(
+            "after {:?}: {}",
+            started.elapsed(),
+            Plugin::new(&db.space).succeeds(&["exposure", "--if-strict"])
+        );
+        let exceptions = preview["exceptions"]["bypassPods"]
+            .as_array_mut()
+            .expect("exceptions");
+        exceptions.retain(|it| it["podSelector"]["matchLabels"]["app"] != "pod-2");
+        db.patch(
+            "groupmember",
+            "protected",
+            &json!({ "bypassPods": exceptions, "outsiders": "Deny" }),
+        );
+        self.wait_for(
+            2,
+            "Bidirectional",
+            "Waiting",
+            &format!(": `{HOME}/pod-2`\""),
+        );
+        third.check("the third outsider");
+        drop(third);
+        self.wait_for(2, "Strict", "Complete", "");
+        let refused = load::connect(&self.home.pods[2].0.name, db.service).expect_err("refused");
+        assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+        load::connect(&db.pods[0].0.name, self.home.pods[2].1)
+            .and_then(|it| load::request(&it))
+            .expect("a member can call an outsider");
+        allowed.check("outsiders with an exception");
+    }
+
+    /// The encrypted packets of a pod in the second wave are dropped, first before its step and then during the hold.
+    fn migrate_in_waves(&self, load: &Load) {
+        let configure = |migration: Value| {
+            self.home
+                .patch("getvpngroup", "all", &json!({ "migration": migration }))
+        };
+        let block = || {
+            NodeFilter::new(
+                self.cluster,
+                "e2e_no_esp",
+                &[self.tiers[0].pods[0].1.ip()],
+                "udp dport 4500",
+            )
+        };
+        let pair = format!("`pod-0` with `{}/pod-1`", TIERS[1]);
+        configure(json!({ "waves": [{ "namespaces": TIERS[1..] }] }));
+        let blocked = block();
+        std::thread::scope(|scope| {
+            let protect = scope.spawn(|| self.protect("5"));
+            self.wait_for(0, "InboundOnly", "Waiting", &pair);
+            self.wait_for(1, "Bidirectional", "Complete", "");
+            load.check("held before the step");
+            configure(json!({ "holdSeconds": 3600 }));
+            drop(blocked);
+            self.wait_for(0, "InboundOptional", "Waiting", "watching");
+            let _blocked = block();
+            self.wait_for(0, "InboundOnly", "RolledBack", &pair);
+            load.check("rolled back");
+            let (code, error) = protect.join().expect("no panic");
+            assert!(code == 3 && error.contains(&pair), "{error}");
+        });
+        self.wait_for(1, "Bidirectional", "Complete", "");
+        configure(json!({ "holdSeconds": 1 }));
+        println!(
+            "{}",
+            Plugin::new(&self.home.space).succeeds(&["migration", "--retry"])
+        );
+        self.home
+            .space
+            .kubectl(&[
+                "wait",
+                "--for=condition=Migrated",
+                "getvpngroup/all",
+                "--timeout=200s",
+            ])
+            .expect("migrated");
+    }
+}
+
+#[test]
+#[ignore = "needs a cluster"]
+fn open_connections_survive_protect_strict_mode_unprotect_and_a_rollback() {
+    let cluster = Cluster::running().expect("a cluster");
+    let spaces = [HOME, TIERS[0], TIERS[1], TIERS[2]].map(|name| Tier::create(&cluster, name));
+    let [home, tiers @ ..] = spaces.map(Tier::start);
+    let app = Application {
+        cluster: &cluster,
+        home,
+        tiers,
+    };
+    // kube-proxy has this rule in iptables mode.
+    let _strict = NodeFilter::new(
+        &cluster,
+        "e2e_no_invalid",
+        &app.addresses(),
+        "ct state invalid",
+    );
+    let load = app.load();
+    let expect = |phase: &str, is_encrypted: bool| {
+        let seen = app.capture(&load, phase);
+        let (used, unused) = if is_encrypted {
+            (seen.esp, seen.clear)
+        } else {
+            (seen.clear, seen.esp)
+        };
+        assert!(used > 200 && unused == 0, "{phase}: {seen:?}");
+    };
+    expect("before", false);
+    assert_eq!(app.protect("5").0, 0);
+    expect("protect", true);
+    app.deny_outsiders();
+    expect("strict", true);
+    assert_eq!(app.run("unprotect", &[]).0, 0);
+    expect("unprotect", false);
+    app.migrate_in_waves(&load);
+    expect("retry", true);
+}

@@ -1,0 +1,188 @@
+//! Turns the flows that the kernel has recorded and the answers to probes into a [`Report`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crds::feed::{Flow, Problem, Report};
+use crds::v1alpha1::{ExposureReason, FlowDirection, MigrationStep};
+
+/// An unencrypted packet between members that should encrypt is a problem for this many seconds.
+const UNENCRYPTED_SECONDS: u32 = 2;
+
+/// Counts the probes that each peer has not answered.
+#[derive(Debug, Default)]
+pub struct Probes {
+    peers: BTreeMap<IpAddr, Peer>,
+    step: MigrationStep,
+    rounds: u32,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    has_answered: bool,
+    /// The probes since the last answer, including the one of the current round.
+    outstanding: u32,
+}
+
+impl Probes {
+    /// Records that the pod sends a probe to each of `peers`.
+    pub fn start_round(&mut self, peers: &BTreeSet<IpAddr>) {
+        self.peers.retain(|address, _| peers.contains(address));
+        for address in peers {
+            let peer = self.peers.entry(*address).or_default();
+            peer.outstanding = peer.outstanding.saturating_add(1);
+        }
+        self.rounds = self.rounds.saturating_add(1);
+    }
+
+    /// Counts the rounds from zero if the pod's step has changed.
+    pub fn set_step(&mut self, step: MigrationStep) {
+        if std::mem::replace(&mut self.step, step) != step {
+            self.rounds = 0;
+        }
+    }
+
+    pub fn handle_answer(&mut self, address: IpAddr) {
+        if let Some(peer) = self.peers.get_mut(&address) {
+            (peer.has_answered, peer.outstanding) = (true, 0);
+        }
+    }
+
+    /// Adds the results to a report.
+    pub fn add_to(&self, report: &mut Report) {
+        report.probe_rounds = self.rounds;
+        for (address, peer) in &self.peers {
+            let missed = peer.outstanding.saturating_sub(1);
+            if missed > 0 || !peer.has_answered {
+                report
+                    .problems
+                    .push((*address, Problem::Unanswered(missed)));
+            }
+        }
+    }
+}
+
+/// Adds those of the `recorded` flows to a report that are still unencrypted. Each has the seconds since its last packet.
+/// `step_with` returns the step that the pod uses with an address, or `None` for an outsider.
+pub fn add_flows(
+    report: &mut Report,
+    mut recorded: Vec<(Flow, u32)>,
+    step_with: impl Fn(IpAddr) -> Option<MigrationStep>,
+) {
+    // The kernel has a flow more than once if its reason has changed.
+    let key = |flow: &Flow| (flow.direction, flow.peer, flow.protocol, flow.port);
+    recorded.sort_by_key(|(flow, idle)| (key(flow), *idle));
+    recorded.dedup_by_key(|(flow, _)| key(flow));
+    recorded.retain_mut(|(flow, idle)| match (flow.reason, step_with(flow.peer)) {
+        (ExposureReason::Outsider, None)
+            if report.denies_outsiders && flow.direction == FlowDirection::Inbound =>
+        {
+            flow.reason = ExposureReason::Refused;
+            true
+        }
+        (ExposureReason::Outsider, step) => step.is_none(),
+        (ExposureReason::Migrating, Some(MigrationStep::InboundOptional))
+            if *idle < UNENCRYPTED_SECONDS =>
+        {
+            report.problems.push((flow.peer, Problem::Unencrypted));
+            true
+        }
+        (ExposureReason::Migrating, step) => step == Some(MigrationStep::InboundOnly),
+        _ => true,
+    });
+    recorded.sort_by_key(|(flow, idle)| (flow.reason, flow.direction, *idle));
+    let omitted = recorded.len().saturating_sub(Report::MAX_ITEMS);
+    report.omitted_flows = u32::try_from(omitted).unwrap_or(u32::MAX);
+    recorded.truncate(Report::MAX_ITEMS);
+    recorded.sort_unstable();
+    report.flows = recorded;
+}
+
+#[cfg(test)]
+mod tests {
+    use ExposureReason::{Exception, Migrating, Outsider};
+    use MigrationStep::{Bidirectional, InboundOnly, InboundOptional};
+    use crds::feed::{MAX_REQUEST_BYTES, Request, encode};
+
+    use super::*;
+
+    const PEER: IpAddr = IpAddr::V6(std::net::Ipv6Addr::from_bits(u128::MAX));
+
+    fn flow(reason: ExposureReason, port: u16) -> Flow {
+        Flow {
+            reason,
+            direction: FlowDirection::Outbound,
+            peer: PEER,
+            protocol: 132,
+            port,
+        }
+    }
+
+    #[test]
+    fn a_peer_is_a_problem_until_it_answers_and_when_it_stops() {
+        let mut probes = Probes::default();
+        for (answers, expected) in [
+            (false, Some(0)),
+            (true, Some(1)),
+            (false, None),
+            (true, Some(1)),
+            (true, None),
+        ] {
+            let mut report = Report::default();
+            probes.start_round(&[PEER].into());
+            probes.add_to(&mut report);
+            assert_eq!(
+                report.problems.pop(),
+                expected.map(|it| (PEER, Problem::Unanswered(it)))
+            );
+            if answers {
+                probes.handle_answer(PEER);
+            }
+        }
+    }
+
+    #[test]
+    fn only_flows_that_are_still_unencrypted_are_reported() {
+        for (recorded, step, expected, problems) in [
+            (&[(Outsider, 9)][..], None, &[Outsider][..], 0),
+            (&[(Outsider, 9), (Exception, 1)], None, &[Exception], 0),
+            (&[(Outsider, 9)], Some(Bidirectional), &[], 0),
+            (&[(Migrating, 9)], Some(InboundOnly), &[Migrating], 0),
+            (&[(Migrating, 9)], Some(InboundOptional), &[], 0),
+            (&[(Migrating, 0)], Some(InboundOptional), &[Migrating], 1),
+        ] {
+            let mut report = Report::default();
+            let flows = recorded
+                .iter()
+                .map(|(reason, idle)| (flow(*reason, 80), *idle));
+            add_flows(&mut report, flows.collect(), |_| step);
+            let reasons: Vec<_> = report.flows.iter().map(|(it, _)| it.reason).collect();
+            assert_eq!(
+                (&reasons[..], report.problems.len()),
+                (expected, problems),
+                "{recorded:?} {step:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_full_report_keeps_outsiders_and_fits_into_a_request() {
+        let mut report = Report::default();
+        let flows = (60_000..60_099).map(|port| (flow(Exception, port), 1000));
+        add_flows(
+            &mut report,
+            flows.chain([(flow(Outsider, 80), 3000)]).collect(),
+            |_| None,
+        );
+        assert_eq!(
+            (report.flows[0].0.reason, report.omitted_flows),
+            (Outsider, 36)
+        );
+        let problem = Problem::NotAdopted {
+            port: u16::MAX,
+            service: (PEER, u16::MAX).into(),
+        };
+        report.problems = vec![(PEER, problem); Report::MAX_ITEMS];
+        assert!((encode(&Request::Report(report)).len() as u64) < MAX_REQUEST_BYTES);
+    }
+}

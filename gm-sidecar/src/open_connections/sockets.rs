@@ -1,0 +1,63 @@
+//! Lists the TCP sockets of this thread's network namespace.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::SocketAddr;
+
+use netlink_packet_core::NLM_F_DUMP;
+use netlink_packet_sock_diag::SockDiagMessage;
+use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, IPPROTO_TCP, TCP_LISTEN};
+use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
+use netlink_sys::protocols::NETLINK_SOCK_DIAG;
+
+use crate::netfilter::tracked::Connection;
+use crate::netlink;
+
+/// The TCP sockets of a pod.
+#[derive(Default)]
+pub(crate) struct Sockets {
+    /// The connections with other hosts that can still carry data, as the pod sends their packets.
+    pub(crate) open: BTreeSet<Connection>,
+    /// The ports on which the pod listens.
+    pub(super) listening: BTreeSet<u16>,
+}
+
+impl Sockets {
+    pub(crate) fn list() -> io::Result<Self> {
+        let (socket, mut sockets) = (netlink::connect(NETLINK_SOCK_DIAG)?, Self::default());
+        let half_closed = || StateFlags::FIN_WAIT1 | StateFlags::FIN_WAIT2 | StateFlags::CLOSE_WAIT;
+        for (family, socket_id) in [
+            (AF_INET, SocketId::new_v4()),
+            (AF_INET6, SocketId::new_v6()),
+        ] {
+            let request = InetRequest {
+                family,
+                protocol: IPPROTO_TCP,
+                extensions: ExtensionFlags::empty(),
+                states: StateFlags::LISTEN | StateFlags::ESTABLISHED | half_closed(),
+                socket_id,
+            };
+            netlink::send(&socket, SockDiagMessage::InetRequest(request), NLM_F_DUMP)?;
+            netlink::receive(&socket, |message| {
+                if let SockDiagMessage::InetResponse(response) = message {
+                    sockets.add(response.header.state, &response.header.socket_id);
+                }
+            })?;
+        }
+        Ok(sockets)
+    }
+
+    fn add(&mut self, state: u8, id: &SocketId) {
+        let source = SocketAddr::new(id.source_address.to_canonical(), id.source_port);
+        let destination =
+            SocketAddr::new(id.destination_address.to_canonical(), id.destination_port);
+        if state == TCP_LISTEN {
+            self.listening.insert(source.port());
+        } else if !source.ip().is_loopback() && source.ip() != destination.ip() {
+            self.open.insert(Connection {
+                source,
+                destination,
+            });
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! A client, a node and a server, each in a network namespace of its own.
+
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
+use std::time::Duration;
+
+use nix::sched::{CloneFlags, setns, unshare};
+
+use super::*;
+use crate::own_network::{in_own_network, ip};
+
+/// The addresses of one IP version: the prefixes of the client's and the server's network, their length, and the Service.
+type Addresses = (&'static str, &'static str, &'static str, &'static str);
+
+struct Namespace(File);
+
+impl Namespace {
+    fn new() -> Self {
+        unshare(CloneFlags::CLONE_NEWNET).expect("a namespace");
+        for (name, value) in [
+            ("ipv6/conf/default/accept_dad", "0"),
+            ("ipv6/conf/all/forwarding", "1"),
+            ("ipv4/ip_forward", "1"),
+        ] {
+            std::fs::write(format!("/proc/sys/net/{name}"), value).expect("written");
+        }
+        Self(File::open("/proc/thread-self/ns/net").expect("opened"))
+    }
+
+    fn enter(&self) {
+        setns(&self.0, CloneFlags::CLONE_NEWNET).expect("entered");
+    }
+
+    fn connect_to(&self, node: &Self, link: &str, prefix: &str, length: &str) {
+        node.enter();
+        let path = format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd());
+        ip(&format!(
+            "link add {link} up type veth peer eth0 netns {path}"
+        ));
+        ip(&format!("address add {prefix}1/{length} dev {link}"));
+        self.enter();
+        ip("link set eth0 up");
+        for last in [2, 3] {
+            ip(&format!("address add {prefix}{last}/{length} dev eth0"));
+        }
+        ip(&format!("route add default via {prefix}1"));
+    }
+}
+
+/// Sends bytes both ways on each connection. The server sends first.
+fn exchange(connections: &[(TcpStream, TcpStream)], bytes: usize) {
+    let mut buffer = vec![0; bytes];
+    for (client, server) in connections {
+        for (mut from, mut to) in [(server, client), (client, server)] {
+            to.set_read_timeout(Some(Duration::from_secs(30)))
+                .expect("set");
+            from.write_all(&buffer).expect("the connection is open");
+            to.read_exact(&mut buffer).expect("the connection is open");
+        }
+    }
+}
+
+fn join_and_leave((clients, servers, length, service): Addresses) {
+    let [client, node, server] = [(); 3].map(|()| Namespace::new());
+    let service = SocketAddr::new(service.parse().expect("an address"), 80);
+    let address = |prefix: &str, last: u8| {
+        format!("{prefix}{last}")
+            .parse::<IpAddr>()
+            .expect("an address")
+    };
+    let header = words(Family::of(service.ip())).0;
+    let translate = |hook: &str| {
+        let rule = format!(
+            "{header} daddr {} dnat to numgen random mod 2 map {{ 0: {servers}2, 1: {servers}3 }}",
+            service.ip()
+        );
+        commit(&format!(
+            "table {header} proxy {{ chain c {{ type nat hook {hook} priority -100; {rule}; }}; }}"
+        ))
+        .expect("committed");
+    };
+    let filter = |name: &str, hook: &str, rule: &str| {
+        commit(&format!(
+            "table inet {name} {{ chain c {{ type filter hook {hook} priority raw; {rule}; }}; }}"
+        ))
+        .expect("committed");
+    };
+    node.enter();
+    translate("prerouting");
+    filter("invalid", "forward", "ct state invalid drop");
+    let of_node = Tracked::open().expect("opened");
+    server.connect_to(&node, "server", servers, length);
+    let listener = TcpListener::bind("[::]:80").expect("a server");
+    let unrelated = Tracked::open().expect("opened");
+    client.connect_to(&node, "client", clients, length);
+    let connect = |to| {
+        (
+            TcpStream::connect(to).expect("connected"),
+            listener.accept().expect("accepted").0,
+        )
+    };
+    let targets = [service, (address(servers, 2), 80).into()];
+    let connections: Vec<_> = targets.into_iter().cycle().take(400).map(connect).collect();
+
+    track("pod").expect("tracked");
+    translate("output");
+    filter("no_new", "input", "meta l4proto tcp ct state new drop");
+    exchange(&connections, 1);
+    let (own, services) = ([2, 3].map(|last| address(clients, last)), [service].into());
+    assert_eq!(
+        adopt(&unrelated, &own, &services).expect("listed").len(),
+        200
+    );
+    std::thread::scope(|scope| {
+        let adopting = scope.spawn(|| adopt(&of_node, &own, &services));
+        while !adopting.is_finished() {
+            exchange(&connections, 1);
+        }
+        assert_eq!(adopting.join().expect("no panic").expect("adopted"), []);
+    });
+
+    // The node neither tracks nor translates what is inside of encrypted packets.
+    node.enter();
+    filter("encrypted", "prerouting", "notrack");
+    (0..16).for_each(|_| exchange(&connections, 16 << 10));
+    commit("delete table inet encrypted").expect("committed");
+
+    client.enter();
+    commit(&format!(
+        "delete table {header} proxy; delete table inet no_new"
+    ))
+    .expect("committed");
+    release("pod").expect("released");
+    exchange(&connections, 1);
+    for (client, _) in connections {
+        socket2::SockRef::from(&client)
+            .set_linger(Some(Duration::ZERO))
+            .expect("set");
+    }
+    release("pod").expect("released");
+    assert!(!has_table(TableFamily::Inet, &table("pod")));
+}
+
+#[test]
+#[ignore = "needs root"]
+fn connections_survive_joining_and_leaving_on_a_node_that_drops_invalid_packets() {
+    in_own_network(|| join_and_leave(("10.1.0.", "10.2.0.", "24", "10.96.0.7")));
+    in_own_network(|| join_and_leave(("fd01::", "fd02::", "64", "fd96::7")));
+}

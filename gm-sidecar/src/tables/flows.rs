@@ -1,0 +1,256 @@
+//! Records the unencrypted flows of a pod in sets of the roster's table, and refuses outsiders.
+//!
+//! The chains run after the firewall rules, and so see only packets that pass. Each reason and direction has its own set, so that
+//! many outsiders cannot hide a flow between members.
+
+use std::fmt::Write as _;
+use std::io;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use crds::feed::Flow;
+use crds::v1alpha1::ExposureReason::{self, Exception, Migrating, NoRule, Outsider};
+use crds::v1alpha1::FlowDirection::{self, Inbound, Outbound};
+use gm_core::ip::Family;
+use gm_core::member::flow::ANY_PORT;
+use gm_core::member::traffic_plan::{Origin, TrafficPlan, Treatment};
+use gm_core::spd::Selector;
+
+use crate::guard::{LINK_CONTROL, selector_match, transport_match, words};
+use crate::netfilter::elements::Writer;
+
+/// The number of elements of each set.
+const CAPACITY: usize = 512;
+
+/// How long the kernel remembers a flow after its last packet.
+const TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// What the rules of the roster's table depend on.
+#[derive(Clone, PartialEq)]
+pub(super) struct Rules {
+    pub(super) plan: TrafficPlan,
+    pub(super) device: String,
+    /// The mark of the member's own packets.
+    pub(super) own_mark: u32,
+    /// The UDP ports on which the member hears from key servers.
+    pub(super) control_ports: Vec<u16>,
+    pub(super) denies_outsiders: bool,
+}
+
+fn kinds() -> impl Iterator<Item = (FlowDirection, ExposureReason)> {
+    [Outsider, Migrating, NoRule, Exception]
+        .into_iter()
+        .flat_map(|reason| [(Inbound, reason), (Outbound, reason)])
+}
+
+/// Returns the name of a chain, which is also the start of the names of its sets.
+fn name(direction: FlowDirection, reason: ExposureReason) -> String {
+    format!("{direction:?}_{reason:?}").to_lowercase()
+}
+
+pub(super) fn sets() -> String {
+    let seconds = TIMEOUT.as_secs();
+    let options =
+        format!("size {CAPACITY}; flags dynamic,timeout; timeout {seconds}s; gc-interval 60s;");
+    let mut text = format!("set overflow {{ type inet_proto; {options} }}\n");
+    for (_, version) in [Family::V4, Family::V6].map(words) {
+        let _ = writeln!(
+            text,
+            "set peers_{version} {{ type {version}_addr; {options} }}"
+        );
+        for name in kinds().map(|(direction, reason)| name(direction, reason)) {
+            let _ = writeln!(
+                text,
+                "set {name}_{version} {{ type {version}_addr . inet_proto . inet_service; {options} }}"
+            );
+        }
+    }
+    text
+}
+
+fn peer_field(direction: FlowDirection) -> &'static str {
+    match direction {
+        Inbound => "saddr",
+        Outbound => "daddr",
+    }
+}
+
+pub(super) fn chains(rules: &Rules) -> String {
+    let mut text = "chain refuse { meta l4proto tcp reject with tcp reset; reject; }\n".to_owned();
+    for (direction, reason) in kinds() {
+        let (name, peer) = (name(direction, reason), peer_field(direction));
+        let is_refused = rules.denies_outsiders && (direction, reason) == (Inbound, Outsider);
+        let verdict = if is_refused { "goto refuse" } else { "accept" };
+        let _ = writeln!(text, "chain {name} {{");
+        for (ip, version) in [Family::V4, Family::V6].map(words) {
+            for (protocols, port) in [
+                ("tcp", "th dport"),
+                ("{ udp, sctp }", "th dport"),
+                ("!= { tcp, udp, sctp }", "th dport & 0"),
+            ] {
+                let _ = writeln!(
+                    text,
+                    "meta l4proto {protocols} \
+                     update @{name}_{version} {{ {ip} {peer} . meta l4proto . {port} }} {verdict}"
+                );
+            }
+        }
+        // An update of a full set does not match.
+        let _ = writeln!(text, "update @overflow {{ meta l4proto }}\n{verdict}\n}}");
+    }
+    let Rules {
+        device,
+        own_mark,
+        control_ports,
+        plan,
+        ..
+    } = rules;
+    let control: String = control_ports
+        .iter()
+        .flat_map(|port| [", ".to_owned(), port.to_string()])
+        .collect();
+    // Each rule costs time for every packet, so the most frequent cases come first.
+    for (direction, hook, frequent, local) in [
+        (
+            Inbound,
+            "input priority 10",
+            format!("udp dport {{ 4500{control} }} accept"),
+            "iif",
+        ),
+        (
+            Outbound,
+            "postrouting priority 2147483647",
+            format!("meta mark {own_mark:#x} accept"),
+            "oif",
+        ),
+    ] {
+        let name = format!("{direction:?}").to_lowercase();
+        let _ = writeln!(
+            text,
+            "chain classify_{name} {{\n{}}}\n\
+             chain observe_{name} {{ type filter hook {hook}; policy accept;\n\
+             ct direction reply accept\n{frequent}\n{local}name \"{device}\" accept\n{local} lo accept\n\
+             meta l4proto tcp ct state new,established goto classify_{name}\n\
+             meta l4proto {{ esp, igmp }} accept\nicmpv6 type {{ {LINK_CONTROL} }} accept\n\
+             ct state related accept\ntcp flags & (syn | ack) != syn accept\ngoto classify_{name}\n}}",
+            classify(plan, direction)
+        );
+    }
+    text
+}
+
+/// Returns the rules that find the reason for an unencrypted packet of a client.
+fn classify(plan: &TrafficPlan, direction: FlowDirection) -> String {
+    let (mut exceptions, mut outsiders, mut members) =
+        (String::new(), String::new(), String::new());
+    for entry in &plan.entries {
+        let selector = match (entry.origin, direction) {
+            (Origin::Local, Inbound) => entry.selector.mirrored(),
+            _ => entry.selector.clone(),
+        };
+        let reason = match entry.treatment {
+            Treatment::Clear if is_for_replies(&selector) => continue,
+            Treatment::Clear => Exception,
+            Treatment::Protect { .. } => Migrating,
+        };
+        let chain = name(direction, reason);
+        if selector.is_between_members() {
+            // The packets of a migrating pair do not have the roster's mark.
+            let version = words(selector.family()).1;
+            let _ = writeln!(
+                members,
+                "meta nfproto {version} {} goto {chain}",
+                transport_match(&selector)
+            );
+        } else if reason == Exception {
+            let _ = writeln!(exceptions, "{} goto {chain}", selector_match(&selector));
+        }
+    }
+    for (ip, version) in [Family::V4, Family::V6].map(words) {
+        let _ = writeln!(
+            outsiders,
+            "{ip} {} != @members_{version} goto {}",
+            peer_field(direction),
+            name(direction, Outsider)
+        );
+    }
+    format!(
+        "{exceptions}{outsiders}{members}goto {}\n",
+        name(direction, NoRule)
+    )
+}
+
+/// Returns whether an exception names only the source port. A client can choose that freely.
+fn is_for_replies(selector: &Selector) -> bool {
+    selector.source_ports != ANY_PORT && selector.destination_ports == ANY_PORT
+}
+
+/// Reads the sets of a table. All times are seconds since the last packet.
+pub(super) struct Reader<'a> {
+    pub(super) netlink: &'a mut Writer,
+    pub(super) table: &'a str,
+}
+
+impl Reader<'_> {
+    pub(super) fn flows(&mut self) -> io::Result<Vec<(Flow, u32)>> {
+        let mut flows = Vec::new();
+        for (direction, reason) in kinds() {
+            let decode = |(key, idle): (Vec<u8>, u32)| {
+                let (peer, &[protocol, _, _, _, high, low, _, _]) = key.split_last_chunk()?;
+                let (peer, port) = (address(peer)?, u16::from_be_bytes([high, low]));
+                Some((
+                    Flow {
+                        reason,
+                        direction,
+                        peer,
+                        protocol,
+                        port,
+                    },
+                    idle,
+                ))
+            };
+            flows.extend(
+                self.both_versions(&name(direction, reason))?
+                    .into_iter()
+                    .filter_map(decode),
+            );
+        }
+        Ok(flows)
+    }
+
+    /// Returns the members that the pod has exchanged packets with while its step was below `Bidirectional`.
+    pub(super) fn peers(&mut self) -> io::Result<Vec<IpAddr>> {
+        Ok(self
+            .both_versions("peers")?
+            .iter()
+            .filter_map(|(key, _)| address(key))
+            .collect())
+    }
+
+    pub(super) fn last_overflow(&mut self) -> io::Result<Option<u32>> {
+        Ok(self
+            .set("overflow".to_owned())?
+            .into_iter()
+            .map(|(_, idle)| idle)
+            .min())
+    }
+
+    fn both_versions(&mut self, name: &str) -> io::Result<Vec<(Vec<u8>, u32)>> {
+        let mut elements = self.set(format!("{name}_ipv4"))?;
+        elements.extend(self.set(format!("{name}_ipv6"))?);
+        Ok(elements)
+    }
+
+    fn set(&mut self, name: String) -> io::Result<Vec<(Vec<u8>, u32)>> {
+        let idle = |left| u32::try_from(TIMEOUT.saturating_sub(left).as_secs()).unwrap_or(u32::MAX);
+        let elements = self.netlink.list(self.table, name)?.into_iter();
+        Ok(elements.map(|(key, left)| (key, idle(left))).collect())
+    }
+}
+
+fn address(bytes: &[u8]) -> Option<IpAddr> {
+    let version_4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    version_4
+        .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .ok()
+}

@@ -1,0 +1,281 @@
+//! Keeps the pod's [`Report`] for the operator up to date.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use crds::feed::{Problem, Report};
+use crds::v1alpha1::MigrationStep;
+use gm_core::feed::{Probes, add_flows};
+use runtime::clock;
+use tokio::time::MissedTickBehavior;
+
+use super::flows::Reader;
+use super::probes::ProbeSocket;
+use super::{State, Tables};
+use crate::agent_api::{self, Request};
+use crate::netfilter::tracked::Connection;
+use crate::open_connections::{self, Sockets};
+use crate::or_never;
+
+/// The interval of probes, and of reports during a migration.
+const TICK: Duration = Duration::from_secs(1);
+/// At other times the flows are read every so many ticks, and reported if there are new ones.
+const READ_TICKS: u32 = 5;
+/// The longest time between two reports.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(super) struct Monitor {
+    probes: Probes,
+    /// The open connections to Services that the node still translates, to unknown endpoints.
+    not_adopted: Vec<Connection>,
+    observes_since: Option<Instant>,
+    /// The last report, and when it was made.
+    report: Option<(Report, Instant)>,
+}
+
+impl Tables {
+    /// Returns the current report if it was made after `last`, and updates `last`.
+    pub(crate) fn report_after(&self, last: &mut Option<Instant>) -> Option<Report> {
+        let state = self.state();
+        let (report, made) = state.monitor.report.as_ref()?;
+        (last.replace(*made) != Some(*made)).then(|| report.clone())
+    }
+
+    /// Waits for a report that was made after `last`.
+    pub(crate) async fn reported(&self, last: Option<Instant>) {
+        self.wait(|state| {
+            state
+                .monitor
+                .report
+                .as_ref()
+                .is_some_and(|(_, made)| Some(*made) != last)
+        })
+        .await;
+    }
+
+    /// Returns whether every roster lists the pod at the step `InboundOnly`.
+    pub(crate) fn sends_unencrypted(&self) -> bool {
+        let state = self.state();
+        let own = state.settings.as_ref().and_then(|it| it.addresses.first());
+        let mut steps = state
+            .replicas
+            .values()
+            .map(|it| it.items()?.steps.get(own?));
+        own.is_some() && steps.all(|it| it == Some(&MigrationStep::InboundOnly))
+    }
+
+    /// Sends and answers probes, and makes reports. Never returns.
+    pub(crate) async fn monitor(self) {
+        self.wait(|state| !state.active.is_empty()).await;
+        let mut ticker = tokio::time::interval(TICK);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut socket, mut ticks) = (None::<ProbeSocket>, 0_u32);
+        loop {
+            let is_member = |address| self.state().step_with(address).is_some();
+            tokio::select! {
+                response = or_never(socket.as_mut().map(|it| it.next_response(is_member))) => match response {
+                    Ok(peer) => self.state().monitor.probes.handle_answer(peer),
+                    Err(_) => socket = None,
+                },
+                _ = ticker.tick() => {
+                    if !self.state().exchanges_probes() {
+                        socket = None;
+                    } else if socket.is_none() {
+                        // The process that this one replaces may still have the port.
+                        let bound = ProbeSocket::bind().await;
+                        socket = bound.inspect_err(|error| tracing::debug!(%error, "cannot open the socket for probes")).ok();
+                    }
+                    self.state().handle_tick(socket.as_ref(), ticks.is_multiple_of(READ_TICKS));
+                    self.changed.notify_waiters();
+                    ticks = ticks.wrapping_add(1);
+                }
+            }
+        }
+    }
+}
+
+impl State {
+    /// Returns whether the pod can encrypt, and any member's step is lower than `Bidirectional`.
+    fn exchanges_probes(&self) -> bool {
+        self.can_send
+            && self
+                .kernel
+                .as_ref()
+                .is_some_and(|it| !it.roster.steps.is_empty())
+    }
+
+    fn step_of(&self, address: &IpAddr) -> MigrationStep {
+        let listed = self
+            .kernel
+            .as_ref()
+            .and_then(|it| it.roster.steps.get(address));
+        listed.copied().unwrap_or_default()
+    }
+
+    fn own_step(&self) -> MigrationStep {
+        let own = self.settings.iter().flat_map(|it| &it.addresses);
+        own.map(|it| self.step_of(it)).min().unwrap_or_default()
+    }
+
+    /// Returns the step that the pod uses with an address, or `None` for an outsider.
+    fn step_with(&self, address: IpAddr) -> Option<MigrationStep> {
+        let mut active = self.active.iter().filter_map(|id| self.replicas.get(id));
+        active
+            .any(|it| it.contains(address))
+            .then(|| self.step_of(&address).min(self.own_step()))
+    }
+
+    fn reader(&mut self) -> io::Result<Reader<'_>> {
+        let kernel = self
+            .kernel
+            .as_mut()
+            .filter(|it| it.roster.is_current && it.roster.rules.is_some());
+        let kernel = kernel.ok_or_else(|| io::Error::other("the kernel has no roster"))?;
+        Ok(Reader {
+            netlink: &mut kernel.writer,
+            table: &kernel.roster.name,
+        })
+    }
+
+    fn handle_tick(&mut self, socket: Option<&ProbeSocket>, is_due: bool) {
+        let is_migrating = self.settings.as_ref().is_some_and(|it| it.is_migrating);
+        if !is_migrating {
+            self.monitor.probes = Probes::default();
+        } else if let Ok(peers) = self.peers() {
+            self.monitor.probes.start_round(&peers);
+            if let Some(socket) = socket {
+                peers
+                    .iter()
+                    .for_each(|peer| socket.send_request(*peer, self.mtu));
+            }
+        }
+        if is_due && self.exchanges_probes() && !self.monitor.not_adopted.is_empty() {
+            self.adopt_connections();
+        }
+        if is_due || is_migrating {
+            self.update_report(is_migrating);
+        }
+    }
+
+    /// Returns the members to probe: those that the pod has talked to, or has an idle connection with.
+    fn peers(&mut self) -> io::Result<BTreeSet<IpAddr>> {
+        if self.own_step() == MigrationStep::Bidirectional {
+            return Ok(BTreeSet::new());
+        }
+        let mut peers = BTreeSet::from_iter(self.reader()?.peers()?);
+        for connection in Sockets::list()?.open {
+            let endpoints = self
+                .kernel
+                .as_ref()
+                .and_then(|it| it.services.tcp_endpoints(connection.destination));
+            peers.extend(
+                endpoints
+                    .unwrap_or(&[connection.destination])
+                    .iter()
+                    .map(|it| it.ip()),
+            );
+        }
+        peers.retain(|it| self.step_with(*it).is_some());
+        Ok(peers)
+    }
+
+    /// Asks the node's agent to prepare the pod's open connections for the current Services and steps.
+    pub(super) fn adopt_connections(&mut self) {
+        match self.try_adopt() {
+            Ok(left) => self.monitor.not_adopted = left,
+            Err(error) => {
+                tracing::warn!(%error, "cannot list the pod's open connections; they may be reset")
+            }
+        }
+    }
+
+    fn try_adopt(&self) -> io::Result<Vec<Connection>> {
+        let Some(kernel) = self.kernel.as_ref().filter(|it| it.is_tracking) else {
+            return Ok(Vec::new());
+        };
+        let open = Sockets::list()?.open;
+        let is_to_service =
+            |it: &Connection| kernel.services.tcp_endpoints(it.destination).is_some();
+        let is_with_member = |it: &Connection| {
+            self.replicas
+                .values()
+                .any(|group| group.contains(it.destination.ip()))
+        };
+        let untranslated =
+            open_connections::untranslated(open.iter().copied().filter(is_to_service))?;
+        let is_needed = open
+            .iter()
+            .any(|it| is_to_service(it) || is_with_member(it));
+        let Some(pod) = self.pod.uid_on_node.clone().filter(|_| is_needed) else {
+            return Ok(untranslated);
+        };
+        let services = untranslated.iter().map(|it| it.destination).collect();
+        let adopted = agent_api::ask(&Request::AdoptConnections { pod, services }, AGENT_TIMEOUT);
+        Ok(adopted.unwrap_or_else(|error| {
+            tracing::warn!(
+                error,
+                "cannot take over the pod's open connections from the node"
+            );
+            untranslated
+        }))
+    }
+
+    /// Makes a new report if it would differ in more than its times, or `always`.
+    pub(super) fn update_report(&mut self, always: bool) {
+        let now = clock::now();
+        let report = match self.observe(now) {
+            Ok(report) => report,
+            Err(error) => return tracing::trace!(%error, "cannot read the pod's flows"),
+        };
+        let is_same = |(old, made): &(Report, Instant)| {
+            old.has_same_flows(&report)
+                && old.problems == report.problems
+                && now < *made + REPORT_INTERVAL
+        };
+        if always || !self.monitor.report.as_ref().is_some_and(is_same) {
+            self.monitor.report = Some((report, now));
+        }
+    }
+
+    fn observe(&mut self, now: Instant) -> io::Result<Report> {
+        let mut reader = self.reader()?;
+        let (flows, seconds_since_overflow) = (reader.flows()?, reader.last_overflow()?);
+        let observed = now.duration_since(*self.monitor.observes_since.get_or_insert(now));
+        let mut report = Report {
+            observed_seconds: u32::try_from(observed.as_secs()).unwrap_or(u32::MAX),
+            seconds_since_overflow,
+            denies_outsiders: self.settings.as_ref().is_some_and(|it| it.denies_outsiders),
+            ..Report::default()
+        };
+        let step = self.own_step();
+        self.monitor.probes.set_step(step);
+        self.monitor.probes.add_to(&mut report);
+        add_flows(&mut report, flows, |peer| self.step_with(peer));
+        let mut named = BTreeSet::new();
+        for Connection {
+            source,
+            destination,
+        } in &self.monitor.not_adopted
+        {
+            let problem = Problem::NotAdopted {
+                port: source.port(),
+                service: *destination,
+            };
+            let endpoints = self
+                .kernel
+                .as_ref()
+                .and_then(|it| it.services.tcp_endpoints(*destination));
+            for peer in endpoints.unwrap_or_default().iter().map(|it| it.ip()) {
+                if self.step_with(peer) == Some(MigrationStep::InboundOnly) && named.insert(peer) {
+                    report.problems.push((peer, problem));
+                }
+            }
+        }
+        report.problems.truncate(Report::MAX_ITEMS);
+        Ok(report)
+    }
+}

@@ -1,0 +1,81 @@
+//! The datagrams that members send to each other. They are encrypted at every step of a migration.
+//!
+//! A hello is empty and gets no response. A probe is as large as the MTU allows, and the peer returns it with other contents.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+
+use gm_core::feed::HELLO_PORT;
+
+const REQUEST: u8 = 1;
+const RESPONSE: u8 = 2;
+
+/// The socket for probes of both IP versions.
+pub(super) struct ProbeSocket {
+    socket: tokio::net::UdpSocket,
+    buffer: Vec<u8>,
+}
+
+impl ProbeSocket {
+    pub(super) async fn bind() -> io::Result<Self> {
+        // The second address is for kernels without IPv6.
+        let addresses = [
+            (Ipv6Addr::UNSPECIFIED, HELLO_PORT).into(),
+            (Ipv4Addr::UNSPECIFIED, HELLO_PORT).into(),
+        ];
+        let socket = tokio::net::UdpSocket::bind(&addresses[..]).await?;
+        Ok(Self {
+            socket,
+            buffer: Vec::with_capacity(u16::MAX.into()),
+        })
+    }
+
+    pub(super) fn send_request(&self, peer: IpAddr, mtu: usize) {
+        let headers = if peer.is_ipv4() { 28 } else { 48 };
+        self.send(REQUEST, mtu.saturating_sub(headers), peer);
+    }
+
+    fn send(&self, kind: u8, length: usize, peer: IpAddr) {
+        let to = std::net::SocketAddr::new(peer, HELLO_PORT).into();
+        if let Err(error) = socket2::SockRef::from(&self.socket).send_to(&vec![kind; length], &to) {
+            tracing::debug!(%peer, %error, "cannot send a probe");
+        }
+    }
+
+    /// Answers the requests of members until a response arrives, and returns its source.
+    pub(super) async fn next_response(
+        &mut self,
+        is_member: impl Fn(IpAddr) -> bool,
+    ) -> io::Result<IpAddr> {
+        loop {
+            self.buffer.clear();
+            let (length, source) = self.socket.recv_buf_from(&mut self.buffer).await?;
+            let peer = source.ip().to_canonical();
+            match self.buffer.first() {
+                Some(&REQUEST) if is_member(peer) => self.send(RESPONSE, length, peer),
+                Some(&RESPONSE) => return Ok(peer),
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Sends an empty datagram to each address. The addresses are on the roster, so the datagrams are encrypted.
+pub(super) fn send_hellos(addresses: &[IpAddr]) {
+    for same in addresses.chunk_by(|a, b| a.is_ipv4() == b.is_ipv4()) {
+        let local: IpAddr = match same.first() {
+            Some(IpAddr::V6(_)) => Ipv6Addr::UNSPECIFIED.into(),
+            _ => Ipv4Addr::UNSPECIFIED.into(),
+        };
+        let socket =
+            UdpSocket::bind((local, 0)).and_then(|it| it.set_nonblocking(true).map(|()| it));
+        for address in same {
+            let sent = socket
+                .as_ref()
+                .map(|it| it.send_to(&[], (*address, HELLO_PORT)));
+            if !matches!(sent, Ok(Ok(_))) {
+                tracing::debug!(%address, ?sent, "cannot send a hello");
+            }
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! Names the peers of unencrypted flows, and writes the exceptions that would allow them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use crds::v1alpha1::{ExposedFlow, ExposureReason, FlowDirection};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use kube::ResourceExt;
+use operator_core::fingerprint;
+use operator_core::group_member::pods::{addresses, has_ended, workload};
+use operator_core::labels::Labels;
+use operator_core::node_context::node_sources;
+use operator_core::services::cluster_addresses;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::addresses::full_name;
+
+/// The labels that identify a workload. They stay the same in a rollout.
+const IDENTIFYING: [&str; 8] = [
+    "app.kubernetes.io/name",
+    "app.kubernetes.io/instance",
+    "app.kubernetes.io/component",
+    "app",
+    "component",
+    "k8s-app",
+    "name",
+    "run",
+];
+
+/// The other end of a flow.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Peer {
+    name: String,
+    /// The namespace and the identifying labels of a pod that has any.
+    selector: Option<(String, Labels)>,
+}
+
+/// The owners of addresses.
+#[derive(Default)]
+pub struct Peers(BTreeMap<IpAddr, Peer>);
+
+/// The flows between two workloads to one port.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Row {
+    pub workload: String,
+    pub peer: String,
+    pub addresses: BTreeSet<IpAddr>,
+    pub direction: FlowDirection,
+    pub protocol_number: i32,
+    pub port: i32,
+    pub reason: ExposureReason,
+    pub last_seen_time: Time,
+    #[serde(skip)]
+    selector: Option<(String, Labels)>,
+}
+
+impl Peers {
+    pub fn new(pods: &[Pod], services: &[Service], nodes: &[Node]) -> Self {
+        let mut peers = BTreeMap::new();
+        let mut add = |addresses: Vec<IpAddr>, name, selector| {
+            let peer = Peer { name, selector };
+            peers.extend(addresses.into_iter().map(|it| (it, peer.clone())));
+        };
+        for node in nodes {
+            add(
+                node_sources(node, &|_| false),
+                format!("node {}", node.name_any()),
+                None,
+            );
+        }
+        for service in services {
+            add(
+                cluster_addresses(service),
+                format!("Service {}", full_name(service)),
+                None,
+            );
+        }
+        let has_own_network = |pod: &&Pod| {
+            pod.spec
+                .as_ref()
+                .is_none_or(|it| it.host_network != Some(true))
+        };
+        for pod in pods
+            .iter()
+            .filter(has_own_network)
+            .filter(|it| !has_ended(it))
+        {
+            let (namespace, mut labels) =
+                (pod.namespace().unwrap_or_default(), pod.labels().clone());
+            labels.retain(|key, _| IDENTIFYING.contains(&key.as_str()));
+            let name = workload(pod)
+                .map_or_else(|| full_name(pod), |(_, name)| format!("{namespace}/{name}"));
+            add(
+                addresses(pod),
+                name,
+                (!labels.is_empty()).then_some((namespace, labels)),
+            );
+        }
+        Self(peers)
+    }
+
+    /// Merges the flows whose peers belong to one workload.
+    pub fn rows(&self, flows: &[ExposedFlow]) -> Vec<Row> {
+        let mut rows = BTreeMap::new();
+        for (flow, address) in flows
+            .iter()
+            .filter_map(|it| Some((it, it.peer.parse().ok()?)))
+        {
+            let peer = self.0.get(&address).cloned().unwrap_or_else(|| Peer {
+                name: flow.peer.clone(),
+                selector: None,
+            });
+            let ExposedFlow {
+                direction,
+                protocol_number,
+                port,
+                reason,
+                ..
+            } = *flow;
+            let key = (
+                &flow.workload,
+                reason,
+                direction,
+                peer.clone(),
+                protocol_number,
+                port,
+            );
+            let row = rows.entry(key).or_insert_with(|| Row {
+                workload: flow.workload.clone(),
+                peer: peer.name,
+                addresses: BTreeSet::new(),
+                direction,
+                protocol_number,
+                port,
+                reason,
+                last_seen_time: flow.last_seen_time.clone(),
+                selector: peer.selector,
+            });
+            row.addresses.insert(address);
+            row.last_seen_time.0 = row.last_seen_time.0.max(flow.last_seen_time.0);
+        }
+        rows.into_values().collect()
+    }
+}
+
+impl Row {
+    /// Returns whether `outsiders: Deny` refuses the flows.
+    pub fn is_cut_off_if_strict(&self) -> bool {
+        self.direction == FlowDirection::Inbound
+            && matches!(
+                self.reason,
+                ExposureReason::Outsider | ExposureReason::Refused
+            )
+    }
+
+    /// Returns the name of the protocol, if resources can name its ports.
+    pub fn protocol(&self) -> Option<&'static str> {
+        match self.protocol_number {
+            6 => Some("TCP"),
+            17 => Some("UDP"),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the `bypassPods` and `bypass` entries that allow inbound `rows`.
+pub fn exceptions(rows: &[Row]) -> BTreeMap<&'static str, Vec<Value>> {
+    let mut entries = BTreeMap::<String, (&str, Value, BTreeSet<i32>)>::new();
+    for row in rows {
+        let (list, ends) = match &row.selector {
+            Some((namespace, labels)) if row.protocol().is_some() => {
+                let namespace =
+                    json!({ "matchLabels": { "kubernetes.io/metadata.name": namespace } });
+                (
+                    "bypassPods",
+                    vec![
+                        json!({ "namespaceSelector": namespace, "podSelector": { "matchLabels": labels } }),
+                    ],
+                )
+            }
+            _ => (
+                "bypass",
+                row.addresses
+                    .iter()
+                    .map(|it| json!({ "destination": IpNet::from(*it).to_string() }))
+                    .collect(),
+            ),
+        };
+        for mut entry in ends {
+            match row.protocol() {
+                Some(name) => entry["protocol"] = json!(name),
+                None => entry["protocolNumber"] = json!(row.protocol_number),
+            }
+            let words: Vec<&str> = row
+                .peer
+                .split(|it: char| !it.is_ascii_alphanumeric())
+                .filter(|it| !it.is_empty())
+                .collect();
+            let name = format!(
+                "from-{:.50}-{:.6}",
+                words.join("-").to_lowercase(),
+                fingerprint::of(&entry)
+            );
+            let (_, _, ports) = entries
+                .entry(name)
+                .or_insert((list, entry, BTreeSet::new()));
+            ports.extend(row.protocol().map(|_| row.port));
+        }
+    }
+    let mut lists = BTreeMap::<_, Vec<Value>>::new();
+    for (name, (list, mut entry, ports)) in entries {
+        entry["name"] = json!(name);
+        if !ports.is_empty() {
+            entry["sourcePorts"] = ports.iter().map(ToString::to_string).collect();
+        }
+        lists.entry(list).or_default().push(entry);
+    }
+    lists
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pods_of_a_workload_become_one_exception_and_other_peers_go_by_address() {
+        let pod = |address: &str| {
+            let owner = json!({ "kind": "ReplicaSet", "name": "nginx-5d", "controller": true });
+            let labels = json!({ "app": "nginx", "pod-template-hash": "5d" });
+            let metadata = json!({ "namespace": "edge", "name": address, "labels": labels, "ownerReferences": [owner] });
+            serde_json::from_value(json!({ "metadata": metadata, "status": { "podIP": address } }))
+                .expect("a pod")
+        };
+        let flows = [
+            ("10.1.0.1", 6, 80),
+            ("10.1.0.2", 6, 80),
+            ("10.1.0.2", 6, 443),
+            ("2001:db8::", 58, 0),
+        ];
+        let flows = flows.map(|(peer, protocol_number, port)| ExposedFlow {
+            workload: "web".to_owned(),
+            peer: peer.to_owned(),
+            direction: FlowDirection::Inbound,
+            protocol_number,
+            port,
+            reason: ExposureReason::Outsider,
+            last_seen_time: Time(Default::default()),
+        });
+        let rows = Peers::new(&["10.1.0.1", "10.1.0.2"].map(pod), &[], &[]).rows(&flows);
+        let peers: Vec<_> = rows
+            .iter()
+            .map(|it| (it.peer.as_str(), it.addresses.len()))
+            .collect();
+        assert_eq!(
+            peers,
+            [("2001:db8::", 1), ("edge/nginx", 2), ("edge/nginx", 1)]
+        );
+        let lists = exceptions(&rows);
+        let ([pods], [other]) = (&lists["bypassPods"][..], &lists["bypass"][..]) else {
+            panic!("{lists:?}")
+        };
+        assert_eq!(
+            pods["podSelector"],
+            json!({ "matchLabels": { "app": "nginx" } })
+        );
+        assert_eq!(pods["sourcePorts"], json!(["80", "443"]));
+        assert_eq!(
+            *other,
+            json!({ "name": other["name"], "destination": "2001:db8::/128", "protocolNumber": 58 })
+        );
+    }
+}

@@ -1,0 +1,150 @@
+//! `exposure`: the unencrypted flows in the status of GroupMembers.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use crds::v1alpha1::{ExposureReason, ExposureStatus, FlowDirection, GroupMember};
+use k8s_openapi::api::core::v1::Node;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+use serde_json::json;
+
+use super::Session;
+use crate::cli::Output;
+use crate::cluster::addresses::full_name;
+use crate::cluster::exposure::{Peers, Row, exceptions};
+use crate::cluster::table::{age, aligned, whole};
+use crate::command::Failure;
+
+impl Session {
+    pub(super) async fn exposure(&self, if_strict: bool) -> Result<ExitCode, Failure> {
+        let members: Vec<GroupMember> = self.connection.list(None, "list GroupMembers").await?;
+        if members.is_empty() {
+            return Err(Failure::usage(
+                "there is no GroupMember, so nothing is encrypted or observed; see `kubectl getvpn protect`",
+            ));
+        }
+        let peers = self.peers().await;
+        let (mut objects, mut pages) = (Vec::new(), Vec::new());
+        for member in &members {
+            let status = member.status.as_ref().and_then(|it| it.exposure.as_ref());
+            let mut rows = status.map(|it| peers.rows(&it.flows)).unwrap_or_default();
+            rows.retain(|it| !if_strict || it.is_cut_off_if_strict());
+            let exceptions = if if_strict {
+                exceptions(&rows)
+            } else {
+                BTreeMap::new()
+            };
+            let mut page = format!("GroupMember {}: {}\n", full_name(member), coverage(status));
+            if status.is_some() {
+                page += &table(&rows, if_strict);
+            }
+            if !exceptions.is_empty() {
+                page += "\nTo allow these flows, add this to its `spec`:\n\n";
+                page += &whole(Output::Yaml, &exceptions);
+            }
+            pages.push(page);
+            let mut object = json!(status);
+            for (field, value) in [
+                ("namespace", json!(member.namespace())),
+                ("name", json!(member.name_any())),
+                ("observed", json!(status.is_some())),
+                ("flows", json!(rows)),
+                ("exceptions", json!(exceptions)),
+            ] {
+                object[field] = value;
+            }
+            objects.push(object);
+        }
+        say_text!(
+            "{}",
+            if self.output.is_whole() {
+                whole(self.output, &objects)
+            } else {
+                pages.join("\n")
+            }
+        );
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Peers that the user may not list keep their addresses as names.
+    async fn peers(&self) -> Peers {
+        let (to, all) = (&self.connection, ListParams::default());
+        let pods = to.list_visible(&all, "list pods").await.unwrap_or_default();
+        let services = to
+            .list_visible(&all, "list Services")
+            .await
+            .unwrap_or_default();
+        let nodes = Api::<Node>::all(to.client.clone()).list(&all).await;
+        Peers::new(
+            &pods,
+            &services,
+            &nodes.map(|it| it.items).unwrap_or_default(),
+        )
+    }
+}
+
+/// Describes how long flows were observed, and what may be missing.
+fn coverage(status: Option<&ExposureStatus>) -> String {
+    let Some(status) = status else {
+        return "not observed; only running pods under a rule between members report their flows"
+            .to_owned();
+    };
+    let (since, updated) = (age(&status.since_time), age(&status.update_time));
+    let mut lines = vec![format!(
+        "observed for {since}, updated {updated} ago; a flow is listed for an hour after its last packet"
+    )];
+    let overflow = status.overflow_time.as_ref().map(age);
+    lines.extend(overflow.map(|it| format!("incomplete: the table of a pod overflowed {it} ago")));
+    for (count, what) in [
+        (status.omitted_flows, "more flows are not listed"),
+        (status.unobserved_pods, "pods do not report"),
+    ] {
+        lines.extend((count > 0).then(|| format!("incomplete: {count} {what}")));
+    }
+    lines.join("\n")
+}
+
+fn table(rows: &[Row], if_strict: bool) -> String {
+    if rows.is_empty() {
+        return format!(
+            "No {} was seen.\n",
+            if if_strict {
+                "connection from an outsider"
+            } else {
+                "unencrypted flow"
+            }
+        );
+    }
+    let cells = |row: &Row| {
+        let direction = if row.direction == FlowDirection::Inbound {
+            "in"
+        } else {
+            "out"
+        };
+        let port = match (row.protocol(), row.protocol_number) {
+            (Some(name), _) => format!("{}/{name}", row.port),
+            (None, 1 | 58) => "ICMP".to_owned(),
+            (None, 132) => format!("{}/SCTP", row.port),
+            (None, number) => format!("protocol {number}"),
+        };
+        let reason = match row.reason {
+            ExposureReason::Outsider => "not a member",
+            ExposureReason::Refused => "not a member; refused",
+            ExposureReason::Migrating => "migration not complete",
+            ExposureReason::NoRule => "no rule matches",
+            ExposureReason::Exception => "preset, bypass or Deny rule",
+        };
+        vec![
+            row.workload.clone(),
+            row.peer.clone(),
+            format!("{direction} {port}"),
+            age(&row.last_seen_time),
+            reason.to_owned(),
+        ]
+    };
+    let headings = ["WORKLOAD", "PEER", "PORT", "LAST-SEEN", "REASON"]
+        .map(str::to_owned)
+        .to_vec();
+    aligned(std::iter::once(headings).chain(rows.iter().map(cells)))
+}

@@ -1,0 +1,109 @@
+//! `migration`: the progress of a group and of its GroupMembers.
+
+use std::process::ExitCode;
+
+use crds::v1alpha1::{GetVpnGroup, GroupMember, MigrationStatus};
+use kube::ResourceExt;
+use kube::api::ListParams;
+use operator_core::labels::RETRY_REQUESTED;
+use operator_core::migration::{networks, pods};
+use operator_core::sharing::GroupKey;
+use runtime::clock;
+use serde_json::{Value, json};
+
+use super::Session;
+use crate::cluster::addresses::with_names;
+use crate::cluster::connection::{Kind, merge};
+use crate::cluster::error::ClusterError;
+use crate::cluster::resources;
+use crate::cluster::table::{Column, age, render};
+use crate::command::{Failure, verdict};
+
+const COLUMNS: &[Column] = &[
+    Column::new("WAVE", "/wave"),
+    Column::new("NAMESPACE", "/namespace"),
+    Column::new("NAME", "/name"),
+    Column::new("STEP", "/step"),
+    Column::new("GOAL", "/goal"),
+    Column::new("SINCE", "/since"),
+    Column::new("STATE", "/state"),
+    Column::new("REASON", "/reason"),
+];
+
+impl Session {
+    pub(super) async fn migration(
+        &self,
+        group: Option<String>,
+        retry: bool,
+    ) -> Result<ExitCode, Failure> {
+        let (home, name) = self.at_group(group).await?;
+        let group: GetVpnGroup = resources::group(&home.connection, &name).await?;
+        let key = GroupKey::of(&group);
+        let spec = group.spec.migration.as_ref().ok_or_else(|| {
+            Failure::usage(format!(
+                "GetVpnGroup `{key}` has no migration; add `spec.migration: {{}}` to get one"
+            ))
+        })?;
+        let mut members = self
+            .connection
+            .list_visible::<GroupMember>(&ListParams::default(), "list GroupMembers")
+            .await?;
+        members.retain(|it| GroupKey::of_member(it) == key);
+        let mut rows = Vec::new();
+        if let Some(status) = networks::status(&group) {
+            let mut row = self.migration_row(&group, status, retry).await?;
+            row["goal"] = json!(networks::goal(&group));
+            rows.push(row);
+        }
+        for (member, status) in members.iter().filter_map(|it| Some((it, it.migration()?))) {
+            let mut row = self.migration_row(member, status, retry).await?;
+            row["goal"] = json!(pods::goal(&group, member));
+            row["wave"] = json!(spec.wave(&member.namespace().unwrap_or_default()));
+            rows.push(row);
+        }
+        rows.sort_by_key(|it| it["wave"].as_u64());
+        say_text!("{}", render(self.output, &rows, COLUMNS));
+        Ok(verdict(rows.iter().all(|it| {
+            it["state"] != "RolledBack" && it["state"] != "Holding"
+        })))
+    }
+
+    /// Returns the row of an object. With `retry`, it first restarts a migration that was rolled back.
+    async fn migration_row<K: Kind>(
+        &self,
+        object: &K,
+        status: &MigrationStatus,
+        retry: bool,
+    ) -> Result<Value, ClusterError> {
+        let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+        let state = match (&status.failure, &status.last_handled_retry) {
+            (Some(_), Some(_)) if retry => {
+                let now = k8s_openapi::jiff::Timestamp::UNIX_EPOCH + clock::since_epoch();
+                let patch =
+                    json!({ "metadata": { "annotations": { RETRY_REQUESTED: now.to_string() } } });
+                merge(
+                    &self.connection.within(&namespace).named::<K>(),
+                    &name,
+                    patch,
+                    "request a retry",
+                )
+                .await?;
+                "Retrying"
+            }
+            (Some(_), Some(_)) => "RolledBack",
+            (Some(_), None) => "Holding",
+            (None, _) if status.from.is_some() => "Waiting",
+            (None, _) => "Complete",
+        };
+        let reason = status.failure.as_deref().or(status.waiting_for.as_deref());
+        Ok(json!({
+            "namespace": namespace,
+            "name": format!("{}/{name}", K::kind(&()).to_lowercase()),
+            "step": status.step,
+            "since": age(&status.since_time),
+            "sinceTime": status.since_time,
+            "state": state,
+            "reason": with_names(&self.connection, reason.unwrap_or_default()).await,
+        }))
+    }
+}

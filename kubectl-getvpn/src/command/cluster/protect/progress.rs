@@ -1,0 +1,155 @@
+//! Waits for groups, pods and migrations, and prints how far they are.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use crds::v1alpha1::{GroupMember, MemberPlacement};
+use operator_core::conditions::MIGRATED;
+use operator_core::group_member::coverage::TRAFFIC_IN_CLEAR;
+use operator_core::group_member::pods::is_going;
+use operator_core::protection::MEMBER;
+use runtime::clock;
+use serde_json::{Value, json};
+
+use super::workloads::{is_member, pods, recreate_hint};
+use crate::cluster::addresses::with_names;
+use crate::cluster::connection::{Connection, Kind};
+use crate::cluster::error::ClusterError;
+use crate::cluster::table::{items, text};
+use crate::command::Failure;
+use crate::command::delivery::POLL_INTERVAL;
+
+/// How often the commands print what a migration waits for.
+const REMINDER_INTERVAL: Duration = Duration::from_secs(20);
+
+/// `Err` describes what is still missing.
+type Progress = Result<(), String>;
+
+/// Prints each new state until `check` succeeds. Returns `false` at the deadline.
+pub(super) async fn wait(
+    what: &str,
+    deadline: Instant,
+    mut check: impl AsyncFnMut() -> Result<Progress, ClusterError>,
+) -> Result<bool, Failure> {
+    let mut printed = String::new();
+    while let Err(state) = check().await? {
+        if clock::now() >= deadline {
+            runtime::complain!(
+                "{what}: timed out: {state}. `kubectl getvpn diagnose` says more; the command can be repeated"
+            );
+            return Ok(false);
+        }
+        if state != printed {
+            say!("{what}: {state}");
+            printed = state;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    say!("{what}: done");
+    Ok(true)
+}
+
+/// Prints each new step of the namespaces' migrations until all are complete. Returns `false` after a rollback or at the deadline.
+pub(super) async fn migrated(
+    to: &Connection,
+    namespaces: &BTreeSet<String>,
+    deadline: Instant,
+) -> Result<bool, Failure> {
+    let mut pending: BTreeMap<&String, Value> =
+        namespaces.iter().map(|it| (it, Value::Null)).collect();
+    let mut next_reminder = clock::now() + REMINDER_INTERVAL;
+    while !pending.is_empty() {
+        let now = clock::now();
+        for (namespace, printed) in std::mem::take(&mut pending) {
+            let status = status::<GroupMember>(&to.within(namespace), MEMBER).await?;
+            let (migration, what) = (&status["migration"], format!("migration of {namespace}"));
+            if status.is_object() && migration.is_null() {
+                continue;
+            }
+            let Err(state) = condition(&status, MIGRATED) else {
+                say!("{what}: done");
+                continue;
+            };
+            if migration["lastHandledRetry"].is_string() {
+                runtime::complain!("{what}: {}", with_names(to, &state).await);
+                return Ok(false);
+            } else if now >= deadline {
+                runtime::complain!(
+                    "{what}: timed out: {}. The operator continues",
+                    with_names(to, &state).await
+                );
+                return Ok(false);
+            } else if migration["step"] != printed {
+                say!("{what}: {}", text(&migration["step"]));
+            } else if now >= next_reminder {
+                say!("{what}: {}", with_names(to, &state).await);
+            }
+            pending.insert(namespace, migration["step"].clone());
+        }
+        if now >= next_reminder {
+            next_reminder = now + REMINDER_INTERVAL;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(true)
+}
+
+/// Returns the status of an object, or `null` until the operator has seen its current spec.
+pub(super) async fn status<K: Kind + serde::Serialize>(
+    there: &Connection,
+    name: &str,
+) -> Result<Value, ClusterError> {
+    let object = there.named::<K>().get(name).await;
+    let mut object =
+        json!(object.map_err(ClusterError::api(format!("read {} {name}", K::kind(&()))))?);
+    let is_current = object["status"]["observedGeneration"] == object["metadata"]["generation"];
+    Ok(if is_current {
+        object["status"].take()
+    } else {
+        Value::Null
+    })
+}
+
+pub(super) fn condition(status: &Value, kind: &str) -> Progress {
+    let mut conditions = status["conditions"].as_array().into_iter().flatten();
+    let found = conditions
+        .find(|it| it["type"] == kind)
+        .ok_or("waiting for the operator")?;
+    // Pods in the network of their node can never be members, and do not keep the others from it.
+    if found["status"] == "True" || found["reason"] == "HostNetwork" {
+        return Ok(());
+    }
+    Err(found["message"].as_str().unwrap_or_default().to_owned())
+}
+
+pub(super) async fn all_registered(
+    there: &Connection,
+    placement: MemberPlacement,
+) -> Result<Progress, ClusterError> {
+    let (pods, status) = (
+        pods(there).await?,
+        status::<GroupMember>(there, MEMBER).await?,
+    );
+    let (all, registered) = (
+        pods.iter().filter(|it| !is_going(it)).count() as u64,
+        status["pods"]["registered"].as_u64().unwrap_or(0),
+    );
+    // An existing group may have no rule for these pods.
+    if let Some(found) = items(&status["conditions"])
+        .find(|it| it["type"] == TRAFFIC_IN_CLEAR && it["status"] == "True")
+    {
+        return Ok(Err(found["message"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()));
+    }
+    let outsider = pods.iter().find(|pod| !is_member(pod));
+    if outsider.is_none() && registered >= all {
+        return Ok(Ok(()));
+    }
+    let hint = outsider
+        .filter(|it| placement == MemberPlacement::Sidecar || is_going(it))
+        .map(recreate_hint)
+        .unwrap_or_default();
+    Ok(Err(format!("{registered} of {all} have keys{hint}")))
+}

@@ -1,0 +1,86 @@
+//! What the pods of a group have applied and reported.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use crds::feed::Report;
+use crds::v1alpha1::MigrationStep;
+
+use super::Topic;
+
+/// What the feed knows about a pod on the roster.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PodState<'a> {
+    pub uid: &'a str,
+    pub namespace: &'a str,
+    pub name: &'a str,
+    pub addresses: &'a [IpAddr],
+    pub is_terminating: bool,
+    /// Its step on the roster, which is at most `Bidirectional`.
+    pub step: MigrationStep,
+    /// The numbers of the first message that has its addresses, of the first that has its step, and of the last that it applied.
+    pub listed_in: u64,
+    pub step_in: u64,
+    pub applied: u64,
+    /// The last report on its current stream, and the age of that report.
+    pub report: Option<(&'a Report, Duration)>,
+}
+
+impl Topic {
+    pub(super) fn handle_report(&mut self, id: u64, uid: String, report: Report, now: Instant) {
+        let entry = self.pods.get(&uid);
+        let has_joined = entry.is_some_and(|it| it.stream == Some(id))
+            || self.joins.contains_key(&(id, uid.clone()));
+        if !has_joined || report.flows.len().max(report.problems.len()) > Report::MAX_ITEMS {
+            return;
+        }
+        let reports = self.reports.entry(id).or_default();
+        if reports
+            .get(&uid)
+            .is_none_or(|(old, _)| !old.has_same_flows(&report))
+        {
+            self.new_flows
+                .extend(entry.map(|it| (it.namespace.clone(), it.name.clone())));
+        }
+        reports.insert(uid, (report, now));
+    }
+
+    /// Returns the namespaces and names of the pods whose flows have changed since the previous call.
+    pub fn take_new_flows(&mut self) -> BTreeSet<(String, String)> {
+        std::mem::take(&mut self.new_flows)
+    }
+
+    /// Returns the state of a pod, if the roster has an address of it.
+    pub fn pod(&self, uid: &str, now: Instant) -> Option<PodState<'_>> {
+        let (uid, entry) = self
+            .pods
+            .get_key_value(uid)
+            .filter(|(_, it)| !it.addresses.is_empty())?;
+        let report = entry.stream.and_then(|id| self.reports.get(&id)?.get(uid));
+        Some(PodState {
+            uid,
+            namespace: &entry.namespace,
+            name: &entry.name,
+            addresses: &entry.addresses,
+            is_terminating: entry.is_terminating,
+            step: entry.step,
+            listed_in: entry.since,
+            step_in: entry.step_since,
+            applied: entry.applied(&self.publisher),
+            report: report
+                .map(|(report, arrived)| (report, now.saturating_duration_since(*arrived))),
+        })
+    }
+
+    /// Returns the states of all pods, sorted by name.
+    pub fn pods(&self, now: Instant) -> Vec<PodState<'_>> {
+        let mut pods: Vec<_> = self
+            .pods
+            .keys()
+            .filter_map(|uid| self.pod(uid, now))
+            .collect();
+        pods.sort_unstable_by_key(|it| (it.namespace, it.name));
+        pods
+    }
+}

@@ -1,0 +1,179 @@
+//! Decides when a migration takes its next step (ADR 19).
+//!
+//! Under a rule between members, each GroupMember has its own step ([`pods`]). Under rules with networks, the whole group has one
+//! ([`networks`]). The step is stored in the status before members learn of it, so a new leader continues from there.
+
+pub mod networks;
+pub mod pods;
+
+use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
+use crds::v1alpha1::{Migration, MigrationMode, MigrationStatus, OnFailure};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+
+use crate::conditions::{Finding, MIGRATED, MIGRATION_FAILED, MIGRATION_PAUSED, PAUSED, STALLED};
+use crate::{fingerprint, labels};
+
+/// The reason of [`MIGRATED`] while a migration is in progress.
+pub const MIGRATING: &str = "Migrating";
+
+/// The value of `waitingFor` of a migration that is paused.
+const IS_PAUSED: &str = "`migration.mode` of the group is 'Paused'";
+
+/// What members show at the current step. Each text names the members that it is about.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Evidence {
+    /// Members may not have applied the step yet.
+    pub not_applied: Option<String>,
+    /// The next higher step would lose traffic.
+    pub not_ready: Option<String>,
+    /// Members lose traffic if they encrypt.
+    pub failure: Option<String>,
+}
+
+/// The migration of one object.
+#[derive(Clone, Copy)]
+pub struct Controller<'a> {
+    pub spec: &'a Migration,
+    pub object: &'a ObjectMeta,
+    pub goal: MigrationStep,
+    pub now: &'a Time,
+}
+
+impl Controller<'_> {
+    /// Returns the first status. Only traffic that `flows_unencrypted` has to take steps.
+    pub fn start(&self, flows_unencrypted: bool) -> MigrationStatus {
+        match flows_unencrypted {
+            true => self.at(InboundOnly, Some(InboundOnly)),
+            false => self.at(self.goal, None),
+        }
+    }
+
+    /// Returns the status that follows `current`. It is at most one step away.
+    pub fn advance(
+        &self,
+        current: &MigrationStatus,
+        evidence: impl FnOnce() -> Evidence,
+    ) -> MigrationStatus {
+        let (step, goal) = (current.step, self.goal);
+        let retry = fingerprint::of(&labels::annotation(self.object, labels::RETRY_REQUESTED));
+        let is_rolled_back = step < goal && current.last_handled_retry.as_ref() == Some(&retry);
+        if is_rolled_back || (step == goal && current.from.is_none()) {
+            return current.clone();
+        }
+        let Some(from) = current.from else {
+            return self.at(step, Some(step));
+        };
+        let evidence = evidence();
+        let wait = |reason| MigrationStatus {
+            waiting_for: Some(reason),
+            ..current.clone()
+        };
+        let is_watching = step == InboundOptional && step < goal;
+        if let failure @ Some(_) = evidence.failure.filter(|_| is_watching) {
+            return match self.spec.on_failure == OnFailure::RollBack && from < step {
+                true => MigrationStatus {
+                    failure,
+                    last_handled_retry: Some(retry),
+                    ..self.at(InboundOnly, Some(from))
+                },
+                false => MigrationStatus {
+                    failure,
+                    waiting_for: None,
+                    ..current.clone()
+                },
+            };
+        }
+        if current.failure.is_some() {
+            return self.at(step, Some(from));
+        }
+        // Accepting outsiders again needs nothing from other members.
+        if let Some(reason) = evidence
+            .not_applied
+            .filter(|_| step != Strict || goal == Strict)
+        {
+            return wait(reason);
+        }
+        if step == goal {
+            return MigrationStatus {
+                from: None,
+                waiting_for: None,
+                ..current.clone()
+            };
+        }
+        if step < goal {
+            let hold = self.spec.hold_seconds;
+            let paused = (self.spec.mode == MigrationMode::Paused).then(|| IS_PAUSED.to_owned());
+            let holding = (is_watching && self.seconds_at_step(current) <= hold.into())
+                .then(|| format!("watching the encrypted traffic for {hold} s"));
+            if let Some(reason) = paused.or(evidence.not_ready).or(holding) {
+                return wait(reason);
+            }
+        }
+        let next = match (step, step < goal) {
+            (InboundOptional, false) => InboundOnly,
+            (InboundOnly, _) | (Bidirectional, false) => InboundOptional,
+            (InboundOptional, true) | (Strict, _) => Bidirectional,
+            (Bidirectional, true) => Strict,
+        };
+        self.at(next, Some(from))
+    }
+
+    fn at(&self, step: MigrationStep, from: Option<MigrationStep>) -> MigrationStatus {
+        MigrationStatus {
+            step,
+            from,
+            since_time: self.now.clone(),
+            waiting_for: None,
+            failure: None,
+            last_handled_retry: None,
+        }
+    }
+
+    fn seconds_at_step(&self, status: &MigrationStatus) -> i64 {
+        self.now.0.as_second() - status.since_time.0.as_second()
+    }
+}
+
+/// Returns the conditions for a status, [`MIGRATED`] first.
+pub fn conditions(status: &MigrationStatus) -> Vec<Finding> {
+    let step = status.step;
+    if let Some(failure) = &status.failure {
+        let message = match status.last_handled_retry {
+            Some(_) => format!(
+                "rolled back to {step:?}: {failure}; repair this and run `kubectl getvpn migration --retry`"
+            ),
+            None => format!("holding at {step:?}: {failure}"),
+        };
+        return vec![
+            Finding::new(MIGRATED, false, MIGRATION_FAILED, &message),
+            Finding::new(STALLED, true, MIGRATION_FAILED, message),
+        ];
+    }
+    if status.from.is_none() {
+        return vec![Finding::new(
+            MIGRATED,
+            true,
+            "Complete",
+            format!("members are at {step:?}"),
+        )];
+    }
+    let reason = status
+        .waiting_for
+        .as_deref()
+        .unwrap_or("sending the step to the members");
+    let mut findings = vec![Finding::new(
+        MIGRATED,
+        false,
+        MIGRATING,
+        format!("{step:?}: {reason}"),
+    )];
+    findings.extend(
+        (reason == IS_PAUSED).then(|| Finding::new(PAUSED, true, MIGRATION_PAUSED, reason)),
+    );
+    findings
+}
+
+/// Returns `what` followed by the first few `names`, if there are any.
+fn describe(what: &str, names: impl IntoIterator<Item = String>) -> Option<String> {
+    crate::lists::first_few(names).map(|names| format!("{what}: {names}"))
+}

@@ -1,0 +1,166 @@
+//! The migration of a group's rules with networks. Its steps reach gateways, VMs and pods in rekeys.
+
+use std::collections::BTreeMap;
+
+use crds::admin::status::{LastRekeyStatus, MemberRow};
+use crds::policy::{self, ACCEPT_UNENCRYPTED, Action, GroupPolicy, Rule};
+use crds::v1alpha1::{Direction, GetVpnGroup, GroupMember, MigrationStatus, MigrationStep};
+
+use super::{Controller, Evidence, MIGRATING, describe};
+use crate::conditions::{Finding, Holds, MIGRATED, READY, find, holds};
+use crate::group_member::status::REGISTERED;
+use crate::lists::distinct;
+use crate::selection::name;
+
+/// Returns the step that the spec asks for.
+pub fn goal(group: &GetVpnGroup) -> MigrationStep {
+    match group.spec.direction {
+        Direction::Bidirectional => MigrationStep::Bidirectional,
+        Direction::ReceiveOnly => MigrationStep::InboundOnly,
+    }
+}
+
+/// Returns the stored status, if the group still has `migration`.
+pub fn status(group: &GetVpnGroup) -> Option<&MigrationStatus> {
+    group
+        .spec
+        .migration
+        .as_ref()
+        .and(group.status.as_ref()?.migration.as_ref())
+}
+
+/// Returns the first status, once there is a rule that encrypts. A group that had such rules before does not start over.
+pub fn start(
+    controller: &Controller<'_>,
+    group: &GetVpnGroup,
+    policy: &GroupPolicy,
+) -> Option<MigrationStatus> {
+    let mut permits = policy
+        .rules()
+        .filter(|it| it.action == Action::Permit)
+        .peekable();
+    permits.peek()?;
+    let before = group.status.as_ref().and_then(|it| it.policy.as_ref());
+    let is_new = before.is_none_or(|it| it.permit_rules == 0);
+    Some(controller.start(is_new && permits.any(|it| !it.is_between_members())))
+}
+
+/// Changes a policy so that members are at `step`.
+pub fn apply(policy: &mut GroupPolicy, step: MigrationStep) {
+    policy.direction = match step {
+        MigrationStep::InboundOnly => policy::Direction::ReceiveOnly,
+        _ => policy::Direction::Both,
+    };
+    if let Some(first) = policy
+        .security_associations
+        .first_mut()
+        .filter(|_| step < MigrationStep::Bidirectional)
+    {
+        let rule = Rule {
+            name: "implicit.migration".to_owned(),
+            action: Action::Deny,
+            protocol: None,
+            source: ACCEPT_UNENCRYPTED,
+            destination: ACCEPT_UNENCRYPTED,
+            source_ports: Vec::new(),
+            destination_ports: Vec::new(),
+        };
+        first.rules.insert(0, rule);
+    }
+}
+
+/// The state of the key servers that decides about the next step of a group.
+pub struct Observed<'a> {
+    pub controller: Controller<'a>,
+    pub status: &'a MigrationStatus,
+    pub group: &'a GetVpnGroup,
+    /// The GroupMembers of the group in the namespaces that it allows.
+    pub members: &'a [&'a GroupMember],
+    /// The registered members by host name, if the key servers have the policy of the step.
+    pub registered: Option<&'a BTreeMap<String, MemberRow>>,
+    pub last_rekey: Option<&'a LastRekeyStatus>,
+}
+
+impl Observed<'_> {
+    pub fn evidence(&self) -> Evidence {
+        let Some(registered) = self.registered else {
+            return Evidence {
+                not_applied: Some("the key servers do not have the step yet".to_owned()),
+                ..Evidence::default()
+            };
+        };
+        let silent = registered.iter().filter(|(_, it)| it.missed_rekeys > 0);
+        let silent = describe(
+            "members did not acknowledge the last rekey",
+            silent.map(|(name, _)| format!("`{name}`")),
+        );
+        let is_sending = self.last_rekey.is_some_and(|it| !it.complete)
+            || self.controller.seconds_at_step(self.status)
+                <= self.group.spec.traffic.activation_delay_seconds.into();
+        let is_registered = |member: &GroupMember| {
+            let Some(status) = &member.status else {
+                return false;
+            };
+            if member.spec.pod_selector.is_some()
+                || status.pods.as_ref().is_some_and(|it| it.injected > 0)
+            {
+                return holds(&status.conditions, REGISTERED);
+            }
+            let namespace = member.metadata.namespace.as_deref().unwrap_or_default();
+            registered.contains_key(&crds::pod::identity(&name(member), namespace))
+        };
+        let not_ready = name_members("GroupMembers are not registered", self.members, |it| {
+            !is_registered(it)
+        })
+        .or_else(|| {
+            (registered.len() < 2).then(|| "fewer than two members are registered".to_owned())
+        });
+        Evidence {
+            not_applied: silent
+                .clone()
+                .or_else(|| is_sending.then(|| "sending the step to the members".to_owned())),
+            not_ready,
+            failure: silent,
+        }
+    }
+}
+
+fn name_members(
+    what: &str,
+    members: &[&GroupMember],
+    matches: impl Fn(&GroupMember) -> bool,
+) -> Option<String> {
+    let names = members.iter().filter(|it| matches(it));
+    let names = names.map(|it| {
+        format!(
+            "`{}/{}`",
+            it.metadata.namespace.as_deref().unwrap_or_default(),
+            name(it)
+        )
+    });
+    describe(what, distinct(names))
+}
+
+/// Returns the conditions of a group. It is `Migrated` when its `members` are too, but their migrations leave it `Ready`.
+pub fn conditions(status: &MigrationStatus, members: &[&GroupMember]) -> Vec<Finding> {
+    let mut findings = super::conditions(status);
+    if let Some(own) = findings
+        .first()
+        .filter(|it| it.holds == Holds::False)
+        .cloned()
+    {
+        findings.push(Finding { kind: READY, ..own });
+        return findings;
+    }
+    let is_pending = |member: &GroupMember| {
+        let status = member
+            .status
+            .as_ref()
+            .filter(|it| Some(it.observed_generation) == member.metadata.generation);
+        status.is_none_or(|it| find(&it.conditions, MIGRATED).is_some_and(|it| it.status != "True"))
+    };
+    match name_members("GroupMembers are migrating", members, is_pending) {
+        Some(message) => vec![Finding::new(MIGRATED, false, MIGRATING, message)],
+        None => findings,
+    }
+}

@@ -1,0 +1,335 @@
+//! The steps of a migration, decided from a real feed with simulated members.
+
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use crds::feed::{Flow, Join, Problem, Report, Request};
+use crds::v1alpha1::MigrationStep::{self, Bidirectional, InboundOnly, InboundOptional, Strict};
+use crds::v1alpha1::{
+    ExposureReason, FlowDirection, GetVpnGroup, GroupMember, MemberDirection, MigrationStatus,
+    OpenConnections, Outsiders,
+};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use operator_core::conditions::time_from_millis;
+use operator_core::feed::{Cluster, Namespace, RosterPod, Subscriber, Topic};
+use operator_core::labels::RETRY_REQUESTED;
+use operator_core::migration::{Controller, conditions, pods};
+use serde_json::json;
+
+use crate::support::{group, load, member};
+
+const NAMES: [&str; 2] = ["web", "db"];
+const WEB: usize = 0;
+const DB: usize = 1;
+
+fn address(index: usize) -> IpAddr {
+    format!("10.1.0.{index}").parse().expect("an address")
+}
+
+/// Two namespaces, each with a GroupMember, a pod and a node of the same name.
+struct World {
+    group: GetVpnGroup,
+    members: [GroupMember; 2],
+    pods: [Pod; 2],
+    /// What each member reports. One without a report has stopped following the feed.
+    reports: [Option<Report>; 2],
+    topic: Option<Topic>,
+    started: Instant,
+    seconds: u64,
+}
+
+impl World {
+    fn new(migration: &str) -> Self {
+        let text = group(
+            "all",
+            1,
+            &format!("  migration: {{ holdSeconds: 10, {migration} }}\n"),
+        ) + &member("pods", "all", "");
+        let mut manifests = load(&text);
+        let members = NAMES.map(|name| {
+            let mut member = manifests.members[0].clone();
+            member.metadata.namespace = Some(name.to_owned());
+            member
+        });
+        let pods = [WEB, DB].map(|index| {
+            let pod = json!({ "metadata": { "name": NAMES[index], "uid": NAMES[index] }, "status": { "podIP": address(index) } });
+            serde_json::from_value(pod).expect("a pod")
+        });
+        let reports = NAMES.map(|name| {
+            Some(Report {
+                pod: name.to_owned(),
+                probe_rounds: 9,
+                observed_seconds: 99,
+                ..Report::default()
+            })
+        });
+        Self {
+            group: manifests.groups.remove(0),
+            members,
+            pods,
+            reports,
+            topic: None,
+            started: Instant::now(),
+            seconds: 0,
+        }
+    }
+
+    fn time(&self) -> Time {
+        time_from_millis(self.seconds * 1000).expect("a time")
+    }
+
+    fn status(&self, index: usize) -> &MigrationStatus {
+        self.members[index].migration().expect("a status")
+    }
+
+    fn message(&self, index: usize) -> String {
+        conditions(self.status(index)).remove(0).message
+    }
+
+    fn report(&mut self, index: usize) -> &mut Report {
+        self.reports[index].as_mut().expect("a report")
+    }
+
+    /// Returns the steps after some time.
+    fn run(&mut self, seconds: u64) -> [MigrationStep; 2] {
+        for _ in 0..seconds {
+            self.seconds += 1;
+            let now = self.started + Duration::from_secs(self.seconds);
+            for index in [WEB, DB] {
+                let status = self.reconcile(index, now);
+                self.members[index].status.get_or_insert_default().migration = Some(status);
+            }
+            self.feed(now);
+        }
+        [WEB, DB].map(|index| self.status(index).step)
+    }
+
+    fn reconcile(&self, index: usize, now: Instant) -> MigrationStatus {
+        let (group, member) = (&self.group, &self.members[index]);
+        let spec = group.spec.migration.as_ref().expect("a migration");
+        let controller = Controller {
+            spec,
+            object: &member.metadata,
+            goal: pods::goal(group, member),
+            now: &self.time(),
+        };
+        let Some(status) = member.migration() else {
+            return controller.start(true);
+        };
+        let observed = pods::Observed {
+            controller,
+            status,
+            group,
+            members: &self.members.each_ref(),
+            pods: &[&self.pods[index]],
+            not_joined: &[],
+            roster: &self
+                .topic
+                .as_ref()
+                .map(|it| it.pods(now))
+                .unwrap_or_default(),
+        };
+        controller.advance(status, || observed.evidence())
+    }
+
+    fn feed(&mut self, now: Instant) {
+        let namespaces = [WEB, DB].map(|index| {
+            let [uid, namespace, name, node, key] = [NAMES[index]; 5].map(str::to_owned);
+            let (addresses, groups) = (
+                vec![address(index)],
+                vec![("all".to_owned(), self.status(index).step)],
+            );
+            let pod = RosterPod {
+                uid,
+                namespace,
+                name,
+                node,
+                addresses,
+                groups,
+                ..RosterPod::default()
+            };
+            (
+                key,
+                Namespace {
+                    pods: vec![pod],
+                    revision: Some(self.status(index).step as u64),
+                    services: Vec::new(),
+                },
+            )
+        });
+        let topic = self.topic.get_or_insert_with(|| {
+            let mut topic = Topic::new("all".to_owned(), now, now);
+            for (id, name) in (0..).zip(NAMES) {
+                topic.subscribe(
+                    id,
+                    Subscriber::Agent {
+                        node: name.to_owned(),
+                    },
+                );
+                topic.handle_request(
+                    id,
+                    Request::Join(Join {
+                        pod: name.to_owned(),
+                        ..Join::default()
+                    }),
+                    now,
+                );
+            }
+            topic
+        });
+        topic.publish(
+            &Cluster {
+                namespaces: namespaces.into(),
+                ..Cluster::default()
+            },
+            &[].into(),
+            now,
+        );
+        for (id, report) in (0..).zip(&self.reports) {
+            for request in report
+                .iter()
+                .flat_map(|it| [Request::Report(it.clone()), Request::Ack])
+            {
+                topic.handle_request(id, request, now);
+            }
+        }
+    }
+
+    fn block(&mut self, is_blocked: bool) {
+        self.report(WEB).problems =
+            Vec::from_iter(is_blocked.then(|| (address(DB), Problem::Unanswered(20))));
+    }
+}
+
+#[test]
+fn waves_follow_each_other_and_a_new_leader_continues() {
+    let mut world = World::new("waves: [{ namespaces: [db] }]");
+    assert_eq!(world.run(12), [InboundOnly, InboundOptional]);
+    assert_eq!(world.message(WEB), "InboundOnly: wave 1 is not complete");
+    world.topic = None;
+    assert_eq!(world.run(10), [InboundOptional, Bidirectional]);
+    assert_eq!(world.run(10), [Bidirectional; 2]);
+    assert_eq!(world.message(WEB), "members are at Bidirectional");
+}
+
+#[test]
+fn a_blocked_pair_holds_the_step_rolls_it_back_and_cannot_undo_a_complete_migration() {
+    let mut world = World::new("");
+    world.block(true);
+    assert_eq!(world.run(30), [InboundOnly, Bidirectional]);
+    assert!(
+        world
+            .message(WEB)
+            .ends_with("do not pass: `web` with `10.1.0.1`"),
+        "{}",
+        world.message(WEB)
+    );
+    for (is_blocked, step) in [
+        (false, InboundOptional),
+        (true, InboundOnly),
+        (false, InboundOnly),
+    ] {
+        world.block(is_blocked);
+        assert_eq!(world.run(8), [step, Bidirectional]);
+    }
+    world.members[WEB].metadata.annotations =
+        Some([(RETRY_REQUESTED.to_owned(), "now".to_owned())].into());
+    assert_eq!(world.run(30), [Bidirectional; 2]);
+    world.block(true);
+    assert_eq!(world.run(30), [Bidirectional; 2]);
+    // Nor does it go below a step that the user had chosen.
+    for direction in [MemberDirection::InboundOptional, MemberDirection::Inherit] {
+        world.members[WEB].spec.direction = direction;
+        assert_eq!(world.run(30)[WEB], InboundOptional);
+    }
+}
+
+#[test]
+fn with_hold_a_pod_that_loses_readiness_stops_the_clock() {
+    let mut world = World::new("onFailure: Hold");
+    world.run(8);
+    let ready = json!({ "type": "Ready", "status": "False", "lastTransitionTime": world.time() });
+    let status = serde_json::from_value(json!({ "podIP": address(WEB), "conditions": [ready] }))
+        .expect("a status");
+    let healthy = world.pods[WEB].status.replace(status);
+    assert_eq!(world.run(30), [InboundOptional, Bidirectional]);
+    assert_eq!(
+        world.message(WEB),
+        "holding at InboundOptional: pods are no longer ready: `web`"
+    );
+    world.pods[WEB].status = healthy;
+    assert_eq!(world.run(9)[WEB], InboundOptional);
+    assert_eq!(world.run(9)[WEB], Bidirectional);
+}
+
+#[test]
+fn a_connection_that_was_not_taken_over_holds_both_ends_unless_it_may_be_reset() {
+    let mut world = World::new("");
+    let problem = Problem::NotAdopted {
+        port: 40_000,
+        service: ([10, 96, 0, 7], 5432).into(),
+    };
+    world.report(WEB).problems.push((address(DB), problem));
+    assert_eq!(world.run(30), [InboundOnly; 2]);
+    assert!(
+        world
+            .message(DB)
+            .ends_with("`10.1.0.0` port 40000 to 10.96.0.7:5432")
+    );
+    world
+        .group
+        .spec
+        .migration
+        .get_or_insert_default()
+        .open_connections = OpenConnections::Reset;
+    assert_eq!(world.run(30), [Bidirectional; 2]);
+}
+
+#[test]
+fn pods_send_unencrypted_again_only_when_every_member_accepts_that() {
+    let mut world = World::new("");
+    world.run(30);
+    let report = world.reports[DB].take();
+    world.members[WEB].spec.direction = MemberDirection::InboundOnly;
+    assert_eq!(world.run(30)[WEB], InboundOptional);
+    assert_eq!(
+        pods::configured_direction(&world.group, &world.members[WEB]),
+        MemberDirection::Inherit
+    );
+    world.reports[DB] = report;
+    assert_eq!(world.run(3), [InboundOnly, Bidirectional]);
+}
+
+#[test]
+fn outsiders_are_denied_once_none_has_connected_and_none_can_have_been_missed() {
+    let mut world = World::new("");
+    world.members[DB].spec.outsiders = Outsiders::Deny;
+    let flow = Flow {
+        reason: ExposureReason::Outsider,
+        direction: FlowDirection::Inbound,
+        peer: address(9),
+        protocol: 6,
+        port: 5432,
+    };
+    for (idle, overflow, step) in [
+        (9, None, Bidirectional),
+        (10, Some(9), Bidirectional),
+        (10, Some(10), Strict),
+    ] {
+        (
+            world.report(DB).flows,
+            world.report(DB).seconds_since_overflow,
+        ) = (vec![(flow, idle)], overflow);
+        assert_eq!(world.run(30)[DB], step);
+        assert_eq!(pods::denies_outsiders(&world.members[DB]), step == Strict);
+    }
+}
+
+#[test]
+fn an_agent_cannot_report_for_the_pod_of_another_node() {
+    let mut world = World::new("");
+    world.report(WEB).pod = "db".to_owned();
+    world.report(WEB).probe_rounds = 0;
+    assert_eq!(world.run(30), [InboundOnly, Bidirectional]);
+}

@@ -1,0 +1,62 @@
+//! Takes a group's rules with networks through the steps of its migration.
+
+use crds::policy::GroupPolicy;
+use crds::v1alpha1::{GetVpnGroup, GetVpnGroupStatus, MigrationStatus};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use operator_core::key_server::status::{Facts, status_with};
+use operator_core::migration::{Controller, networks};
+
+use crate::observations::Rows;
+use crate::sharing;
+use crate::status::now;
+use crate::stores::Stores;
+
+fn controller<'a>(group: &'a GetVpnGroup, now: &'a Time) -> Option<Controller<'a>> {
+    Some(Controller {
+        spec: group.spec.migration.as_ref()?,
+        object: &group.metadata,
+        goal: networks::goal(group),
+        now,
+    })
+}
+
+/// Returns the stored status of the migration, or else the first one.
+pub(super) fn current(
+    group: &GetVpnGroup,
+    policy: Option<&GroupPolicy>,
+) -> Option<MigrationStatus> {
+    let stored = networks::status(group).cloned();
+    stored.or_else(|| networks::start(&controller(group, &now())?, group, policy?))
+}
+
+/// Returns the group's status, with the migration that follows `current`.
+pub(super) fn status(
+    stores: &Stores,
+    facts: &Facts<'_>,
+    current: Option<&MigrationStatus>,
+    rows: Option<&Rows>,
+) -> GetVpnGroupStatus {
+    let group = facts.group;
+    let (mut migration, mut conditions) = (None, Vec::new());
+    if let Some((controller, status)) = controller(group, &facts.now).zip(current) {
+        let members = sharing::allowed_members(stores, group);
+        let members = &members.iter().map(AsRef::as_ref).collect::<Vec<_>>();
+        let observed = networks::Observed {
+            controller,
+            status,
+            group,
+            members,
+            registered: rows
+                .filter(|_| facts.policy_in_force == Some(true) && facts.retried.is_none()),
+            last_rekey: facts
+                .key_server_view()
+                .and_then(|it| it.last_rekey.as_ref()),
+        };
+        let next = migration.insert(controller.advance(status, || observed.evidence()));
+        conditions = networks::conditions(next, members);
+    }
+    GetVpnGroupStatus {
+        migration,
+        ..status_with(facts, conditions)
+    }
+}

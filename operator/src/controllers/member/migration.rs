@@ -1,0 +1,129 @@
+//! The parts of a GroupMember's status that come from the feed: its migration and its unencrypted flows.
+
+use crds::policy::{Action, GroupPolicy, Rule};
+use crds::v1alpha1::{
+    ExposureStatus, GetVpnGroup, GroupMember, MigrationStatus, MigrationStep, Outsiders,
+};
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt;
+use operator_core::conditions::{Finding, STALLED};
+use operator_core::group_member::pods::has_network;
+use operator_core::labels;
+use operator_core::migration::{self, Controller, pods};
+use operator_core::sharing::GroupKey;
+use runtime::{clock, lock};
+
+use crate::context::Context;
+use crate::error::Error;
+use crate::status::now;
+use crate::{sharing, unmarked};
+
+/// A GroupMember that its group has accepted.
+pub(super) struct Accepted<'a> {
+    pub(super) context: &'a Context,
+    pub(super) member: &'a GroupMember,
+    pub(super) group: &'a GetVpnGroup,
+    pub(super) policy: &'a GroupPolicy,
+    /// The pods that are members through it.
+    pub(super) pods: &'a [&'a Pod],
+}
+
+impl Accepted<'_> {
+    fn has_roster(&self) -> bool {
+        self.policy.rules().any(Rule::is_between_members)
+    }
+
+    /// Returns the next status of the migration. `unmarked` names the selected pods that have no member.
+    pub(super) async fn migration(
+        &self,
+        unmarked: &[String],
+    ) -> Result<Option<MigrationStatus>, Error> {
+        let Self {
+            context,
+            member,
+            group,
+            ..
+        } = *self;
+        let has_only_networks =
+            !self.has_roster() && self.policy.rules().any(|it| it.action == Action::Permit);
+        let is_for_pods = member.spec.pod_selector.is_some() || !self.pods.is_empty();
+        let Some(spec) = group
+            .spec
+            .migration
+            .as_ref()
+            .filter(|_| is_for_pods && !has_only_networks)
+        else {
+            return Ok(None);
+        };
+        let mut not_joined = Vec::new();
+        if !unmarked.is_empty()
+            && member
+                .migration()
+                .is_none_or(|it| it.step == MigrationStep::InboundOnly)
+        {
+            let running =
+                unmarked::running(&context.client, &member.namespace().unwrap_or_default()).await?;
+            not_joined.extend(
+                running
+                    .into_iter()
+                    .filter_map(|it| it.name)
+                    .filter(|it| unmarked.contains(it)),
+            );
+        }
+        let controller = Controller {
+            spec,
+            object: &member.metadata,
+            goal: pods::goal(group, member),
+            now: &now(),
+        };
+        let Some(status) = member.migration() else {
+            // Pods that encrypt already must not stop, as when their GroupMember is created again.
+            let has_members = self.pods.iter().any(|it| has_network(it));
+            return Ok(Some(
+                controller.start(!not_joined.is_empty() && !has_members),
+            ));
+        };
+        if labels::annotation(&group.metadata, labels::RECONCILE) == Some(labels::PAUSED) {
+            return Ok(Some(status.clone()));
+        }
+        Ok(Some(controller.advance(status, || {
+            let members = sharing::allowed_members(&context.stores, group);
+            let topics = lock(&context.topics);
+            let topic = topics.get(&GroupKey::of(group).to_string());
+            let observed = pods::Observed {
+                controller,
+                status,
+                group,
+                members: &members.iter().map(AsRef::as_ref).collect::<Vec<_>>(),
+                pods: self.pods,
+                not_joined: &not_joined,
+                roster: &topic.map(|it| it.pods(clock::now())).unwrap_or_default(),
+            };
+            observed.evidence()
+        })))
+    }
+
+    pub(super) fn conditions(&self, status: Option<&MigrationStatus>) -> Vec<Finding> {
+        if self.member.spec.outsiders == Outsiders::Deny && !self.has_roster() {
+            let message =
+                "`outsiders: Deny` has no effect; add a rule with `between: Members` to the group";
+            return vec![Finding::new(STALLED, true, "NoRuleBetweenMembers", message)];
+        }
+        status.map(migration::conditions).unwrap_or_default()
+    }
+
+    pub(super) fn exposure(&self) -> Option<ExposureStatus> {
+        let topics = lock(&self.context.topics);
+        let topic = topics
+            .get(&GroupKey::of(self.group).to_string())
+            .filter(|_| self.has_roster())?;
+        let report = |pod: &Pod| topic.pod(pod.metadata.uid.as_ref()?, clock::now())?.report;
+        let running = self.pods.iter().filter(|it| has_network(it));
+        let previous = self
+            .member
+            .status
+            .as_ref()
+            .and_then(|it| it.exposure.as_ref());
+        operator_core::exposure::status(running.map(|it| (*it, report(it))), previous, &now())
+    }
+}

@@ -1,0 +1,73 @@
+//! Reads the pods and Services of namespaces from the watches into the input of the feeds.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+use operator_core::feed::{Cluster, Namespace, RosterPod};
+use operator_core::services::feed_services;
+
+use crate::context::Context;
+use crate::enrolment::member_config;
+use crate::judged::Judged;
+
+/// Remembers the objects that each [`RosterPod`] was made from, and converts only those that have changed.
+#[derive(Default)]
+pub(super) struct Reader {
+    sources: HashMap<String, (Arc<Judged>, Vec<Arc<Pod>>)>,
+    revision: u64,
+}
+
+impl Reader {
+    pub(super) fn clear(&mut self, cluster: &mut Cluster) {
+        self.sources.clear();
+        cluster.namespaces.clear();
+    }
+
+    pub(super) fn update(&mut self, context: &Context, cluster: &mut Cluster, name: String) {
+        let stores = &context.stores;
+        let judged = context.judgements.within(stores, &name);
+        let old_sources = self
+            .sources
+            .remove(&name)
+            .filter(|(old, _)| Arc::ptr_eq(old, &judged));
+        let old_pods = cluster.namespaces.remove(&name).unwrap_or_default().pods;
+        let mut unchanged: HashMap<_, _> = old_sources
+            .iter()
+            .flat_map(|(_, pods)| pods)
+            .map(Arc::as_ptr)
+            .zip(old_pods)
+            .collect();
+        let convert = |pod: Arc<Pod>| {
+            let known = unchanged.remove(&Arc::as_ptr(&pod));
+            Some((
+                known
+                    .or_else(|| RosterPod::new(&pod, &judged.borrow_dependent().catalog.members))?,
+                pod,
+            ))
+        };
+        let (pods, sources): (Vec<_>, Vec<_>) = stores
+            .pods
+            .within(&name)
+            .into_iter()
+            .filter_map(convert)
+            .unzip();
+        let (services, slices) = (stores.services.within(&name), stores.slices.within(&name));
+        let services: Vec<_> = services.iter().map(AsRef::as_ref).collect();
+        let slices: Vec<_> = slices.iter().map(AsRef::as_ref).collect();
+        let services = feed_services(&services, &slices, &member_config::services(context, &name));
+        if !pods.is_empty() || !services.is_empty() {
+            self.revision += 1;
+            let revision = Some(self.revision);
+            self.sources.insert(name.clone(), (judged, sources));
+            cluster.namespaces.insert(
+                name,
+                Namespace {
+                    pods,
+                    services,
+                    revision,
+                },
+            );
+        }
+    }
+}
