@@ -14,14 +14,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use futures::future::try_join_all;
+use futures::{StreamExt, TryStreamExt, stream};
 use netlink_sys::{Socket, protocols::NETLINK_NETFILTER};
 use runtime::lock;
 use testbed::namespace::inside;
 
 use super::process::Usage;
 use crate::cluster::{Cluster, NODES, PodNetwork, SYSTEM, member_pod, pod_process};
-use objects::{PODS_PER_NAMESPACE, Population};
+use objects::{PARALLEL_REQUESTS, PODS_PER_NAMESPACE, Population};
 
 const TIMEOUT: Duration = Duration::from_secs(600);
 /// Each pod stops, and starts again so much later that the operator does not merge the two changes.
@@ -93,7 +93,11 @@ pub fn run(plan: Plan) -> Result<String> {
             agents.announce(pod, runs)?;
             anyhow::Ok((pod.address, sent))
         };
-        try_join_all((0..plan.rate * plan.seconds.next_multiple_of(2 * DOWN_SECONDS)).map(change))
+        // Without a limit, a short delay opens so many connections that the API server stops answering.
+        let all = stream::iter(0..plan.rate * plan.seconds.next_multiple_of(2 * DOWN_SECONDS));
+        all.map(change)
+            .buffer_unordered(PARALLEL_REQUESTS)
+            .try_collect::<Vec<_>>()
             .await
     })?;
     let (after, elapsed) = (usage()?, started.elapsed().as_secs_f64());

@@ -17,7 +17,7 @@ use crate::cluster::{SYSTEM, TOOLS};
 pub(super) const PODS_PER_NAMESPACE: u32 = 50;
 const PODS_PER_SERVICE: u32 = 10;
 const PODS_PER_NODE: u32 = 100;
-const PARALLEL_REQUESTS: usize = 8;
+pub(super) const PARALLEL_REQUESTS: usize = 8;
 
 #[derive(Clone)]
 pub(super) struct Pod {
