@@ -398,6 +398,7 @@ fn events_and_conditions_that_messages_name_exist() {
     use operator_core::{group_member::status as member, key_server::status as group};
     let mut known = BTreeSet::from([
         association::ACCEPTED,
+        conditions::MIGRATED,
         conditions::PAUSED,
         conditions::STALLED,
         group::KEYS_CURRENT,
