@@ -10,7 +10,7 @@ use k8s_openapi::api::admissionregistration::v1::{MutatingWebhook, MutatingWebho
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::api::{Patch, PatchParams};
 use kube::{Api, ResourceExt};
-use operator_core::injection::WEBHOOK_CONFIGURATION;
+use operator_core::injection::WEBHOOK_CONFIGURATIONS;
 use operator_core::{labels, names};
 use serde_json::json;
 
@@ -84,7 +84,9 @@ fn awaits_namespaces(context: &Context) -> bool {
 pub(crate) async fn tell(context: &Context, applier: &Applier, authority: &str) -> Vec<Error> {
     let mut errors = Vec::new();
     if context.arguments.webhook == Switch::Enabled {
-        errors.extend(webhook(context, authority).await.err());
+        for name in WEBHOOK_CONFIGURATIONS {
+            errors.extend(webhook(context, name, authority).await.err());
+        }
     }
     if context.arguments.enrolment == Switch::Enabled {
         match endpoint(context).await {
@@ -102,9 +104,8 @@ pub(crate) async fn tell(context: &Context, applier: &Applier, authority: &str) 
 }
 
 /// Fills in `caBundle`.
-async fn webhook(context: &Context, authority: &str) -> Result<(), Error> {
+async fn webhook(context: &Context, name: &str, authority: &str) -> Result<(), Error> {
     let api: Api<MutatingWebhookConfiguration> = Api::all(context.client.clone());
-    let name = WEBHOOK_CONFIGURATION;
     let found = api
         .get_opt(name)
         .await

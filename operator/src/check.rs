@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
-use operator_core::injection::WEBHOOK_CONFIGURATION;
+use operator_core::injection::WEBHOOK_CONFIGURATIONS;
 use operator_core::{names, rbac};
 use runtime::pem;
 use runtime::standard_output::answer;
@@ -108,20 +108,21 @@ impl Installation<'_> {
     }
 
     async fn webhook_is_trusted(&self) -> anyhow::Result<()> {
-        let name = WEBHOOK_CONFIGURATION;
         let authority = self.authority().await?;
         let api: Api<MutatingWebhookConfiguration> = Api::all(self.client.clone());
-        let found = api
-            .get(name)
-            .await
-            .with_context(|| format!("MutatingWebhookConfiguration {name}"))?;
-        for webhook in found.webhooks.unwrap_or_default() {
-            let bundle = webhook.client_config.ca_bundle;
-            if bundle.is_none_or(|bundle| bundle.0 != authority) {
-                bail!(
-                    "`caBundle` of {} in {name} is not the operator's authority; does the operator run?",
-                    webhook.name
-                );
+        for name in WEBHOOK_CONFIGURATIONS {
+            let found = api
+                .get(name)
+                .await
+                .with_context(|| format!("MutatingWebhookConfiguration {name}"))?;
+            for webhook in found.webhooks.unwrap_or_default() {
+                let bundle = webhook.client_config.ca_bundle;
+                if bundle.is_none_or(|bundle| bundle.0 != authority) {
+                    bail!(
+                        "`caBundle` of {} in {name} is not the operator's authority; does the operator run?",
+                        webhook.name
+                    );
+                }
             }
         }
         Ok(())

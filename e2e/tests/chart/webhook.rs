@@ -1,7 +1,7 @@
 //! Which pods the webhook sees, and which it can never see.
 
 use operator_core::labels;
-use operator_core::rbac::WEBHOOK_CONFIGURATION;
+use operator_core::rbac::WEBHOOK_CONFIGURATIONS;
 use serde_json::{Value, json};
 
 use crate::render::{Helm, object, of_kind};
@@ -44,15 +44,14 @@ fn namespace(name: &str) -> [(&str, &str); 2] {
 fn the_webhook_sees_pods_of_namespaces_that_ask_and_never_those_of_the_cluster_or_its_own() {
     let helm = Helm::find();
     let objects = helm.objects("getvpn", &[]);
-    let configuration = object(
-        &objects,
-        "MutatingWebhookConfiguration",
-        WEBHOOK_CONFIGURATION,
-    );
-    let webhooks = configuration["webhooks"].as_array().expect("webhooks");
-    let [webhook, protection] = &webhooks[..] else {
-        panic!("{webhooks:?}");
-    };
+    let [webhook, protection] = WEBHOOK_CONFIGURATIONS.map(|name| {
+        let webhooks = &object(&objects, "MutatingWebhookConfiguration", name)["webhooks"];
+        assert!(
+            webhooks[1].is_null(),
+            "a second webhook in {name} breaks `helm rollback`"
+        );
+        &webhooks[0]
+    });
     let mut expected = webhook.clone();
     expected["name"] = json!("protection.getvpn.dev");
     expected["clientConfig"]["service"]["path"] =
@@ -102,7 +101,7 @@ fn the_webhook_names_the_service_of_the_operator_and_leaves_the_authority_to_it(
     let configuration = object(
         &objects,
         "MutatingWebhookConfiguration",
-        WEBHOOK_CONFIGURATION,
+        WEBHOOK_CONFIGURATIONS[0],
     );
     let client = &configuration["webhooks"][0]["clientConfig"];
     assert_eq!(
@@ -142,7 +141,7 @@ fn a_limit_to_some_namespaces_limits_the_webhook_too() {
     let configuration = object(
         &objects,
         "MutatingWebhookConfiguration",
-        WEBHOOK_CONFIGURATION,
+        WEBHOOK_CONFIGURATIONS[0],
     );
     let selector = &configuration["webhooks"][0]["namespaceSelector"];
     assert!(takes(selector, &namespace("blue")));

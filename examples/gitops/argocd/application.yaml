@@ -35,6 +35,5 @@ spec:
     # The operator writes it, and it is not in the chart. Server-side apply leaves it alone; this keeps it out of the diff.
     - group: admissionregistration.k8s.io
       kind: MutatingWebhookConfiguration
-      name: getvpn-injection
       jqPathExpressions:
         - .webhooks[].clientConfig.caBundle

@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::rbac::v1::PolicyRule;
 
-pub use crate::injection::WEBHOOK_CONFIGURATION;
+pub use crate::injection::WEBHOOK_CONFIGURATIONS;
 
 /// Where a rule is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -252,7 +252,7 @@ pub const RULES: &[Rule] = &[
         scope: Scope::Cluster,
         group: "admissionregistration.k8s.io",
         resources: &["mutatingwebhookconfigurations"],
-        names: &[WEBHOOK_CONFIGURATION],
+        names: &WEBHOOK_CONFIGURATIONS,
         verbs: &["get", "patch"],
         reason: "fills in the authority of the webhook's certificate",
     },

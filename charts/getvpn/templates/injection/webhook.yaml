@@ -1,12 +1,17 @@
 {{- if eq .Values.injection.mode "Webhook" }}
-# The operator writes `caBundle`, under a field manager of its own, so that applying this again does not remove it.
+{{- /*
+Each webhook has its own configuration. Server-side apply cannot remove a webhook from a list while
+the operator manages its `caBundle`, so a rollback to a chart with fewer webhooks would fail.
+*/}}
+{{- range $value, $names := dict "enabled" (list "injection" "/mutate-pods") "protect" (list "protection" "/mutate-protected-pods") }}
+---
+# The operator sets `caBundle` with its own field manager, so applying this again does not remove it.
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 metadata:
-  name: getvpn-injection
-  {{- include "getvpn.metadata" . | nindent 2 }}
+  name: getvpn-{{ first $names }}
+  {{- include "getvpn.metadata" $ | nindent 2 }}
 webhooks:
-  {{- range $value, $names := dict "enabled" (list "injection" "/mutate-pods") "protect" (list "protection" "/mutate-protected-pods") }}
   - name: {{ first $names }}.getvpn.dev
     admissionReviewVersions:
       - v1
@@ -51,5 +56,5 @@ webhooks:
     # It writes Events.
     sideEffects: NoneOnDryRun
     timeoutSeconds: {{ $.Values.injection.timeoutSeconds }}
-  {{- end }}
+{{- end }}
 {{- end }}

@@ -34,8 +34,8 @@ pub use sidecar::{Defect, OperatorIdentity, Template, TunDevice, defect};
 /// bindings.
 pub const ADMISSION_POLICIES: &str = include_str!("admission_policies.yaml");
 
-/// Name of the webhook configuration, and of the one webhook in it with [`crds::GROUP`] as suffix.
-pub const WEBHOOK_CONFIGURATION: &str = "getvpn-injection";
+/// Names of the MutatingWebhookConfigurations for namespaces labelled `enabled` and `protect`.
+pub const WEBHOOK_CONFIGURATIONS: [&str; 2] = ["getvpn-injection", "getvpn-protection"];
 
 /// What is wrong where a member is to run on its node and nodes have no agents, and what to do.
 const NO_NODE_AGENT: &str =
