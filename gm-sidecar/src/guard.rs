@@ -13,6 +13,7 @@ mod fragments;
 mod icmp_errors;
 mod matches;
 pub(crate) mod raw_sockets;
+mod rule_order;
 mod ruleset;
 mod translated;
 mod translation;

@@ -5,21 +5,19 @@
 //! those. It never decides whether a packet may go unencrypted: that is the [`crate::guard`]'s business, and holds whatever
 //! happens here.
 
-mod closed;
 mod destination_tables;
 mod error;
 mod events;
-mod forwarded_registrations;
 mod interface_address;
 mod interfaces;
 mod kernel;
 mod known_sources;
+mod link_attributes;
 mod multicast;
 mod routing_plan;
 mod stacked;
 mod succession;
 mod sysctl;
-mod transit;
 mod tunnels;
 mod ways;
 

@@ -3,11 +3,12 @@
 use std::fmt::Display;
 use std::net::IpAddr;
 
-use super::{GroupPolicy, RekeyTransport, gdoi};
+use super::{GroupPolicy, RekeyTransport};
 
 use crate::identity::IdentityKind;
 
 mod association;
+mod gdoi;
 #[cfg(test)]
 mod tests;
 

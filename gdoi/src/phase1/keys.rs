@@ -4,8 +4,8 @@ use gikev2::Secret;
 pub(crate) use gikev2::exchange::Role;
 
 use super::proposal::Proposal;
-use super::protection::Protection;
-use crate::crypto::{BLOCK, CbcKey, HashAlgorithm, Iv};
+use super::protection::{Protection, iv};
+use crate::crypto::{CbcKey, HashAlgorithm, Iv};
 use crate::wire::Cookies;
 
 /// What main mode exchanged in clear.
@@ -115,12 +115,4 @@ impl Keys {
         let [member, server] = &exchanged.public;
         iv(self.protection.hash, &[member, server])
     }
-}
-
-/// The first octets of a hash as IV.
-pub(super) fn iv(hash: HashAlgorithm, parts: &[&[u8]]) -> Iv {
-    let digest = hash.digest(parts);
-    let mut iv = [0; BLOCK];
-    iv.copy_from_slice(&digest.as_ref()[..BLOCK]);
-    iv
 }

@@ -5,8 +5,7 @@ use gikev2::Secret;
 use gikev2::wire::WriteError;
 use zeroize::Zeroizing;
 
-use super::keys;
-use crate::crypto::{CbcKey, HashAlgorithm, Iv, last_block};
+use crate::crypto::{BLOCK, CbcKey, HashAlgorithm, Iv, last_block};
 use crate::wire::{
     Chain, Cookies, ENCRYPTED, End, ExchangeType, HEADER_LENGTH, Header, PayloadType, Payloads,
     WireError,
@@ -39,7 +38,7 @@ impl Opened {
 impl Protection {
     /// The IV of the first message of an exchange after main mode, whose last block was `last`.
     pub(crate) fn first_iv(&self, last: Iv, message_id: u32) -> Iv {
-        keys::iv(self.hash, &[&last, &message_id.to_be_bytes()])
+        iv(self.hash, &[&last, &message_id.to_be_bytes()])
     }
 
     /// The HASH of a message: over its ID, the nonces, and the payloads behind the HASH.
@@ -115,4 +114,12 @@ impl Protection {
             .matches(hash)
             .then_some(payloads)
     }
+}
+
+/// The first octets of a hash as IV.
+pub(super) fn iv(hash: HashAlgorithm, parts: &[&[u8]]) -> Iv {
+    let digest = hash.digest(parts);
+    let mut iv = [0; BLOCK];
+    iv.copy_from_slice(&digest.as_ref()[..BLOCK]);
+    iv
 }

@@ -9,11 +9,10 @@ use gikev2::crypto::digest::sha256;
 use gikev2::exchange::datagram::Arrival;
 use gikev2::wire::IkeSpi;
 
-use super::pull::Pull;
 use crate::crypto::Iv;
 use crate::phase1::keys::{Exchanged, Keys};
 use crate::phase1::{Method, Phase1, Proposal};
-use crate::wire::Cookies;
+use crate::wire::{Cookies, GroupPolicy};
 
 /// Shortest pause between two repetitions of an answer.
 const REPETITION_PAUSE: Duration = Duration::from_millis(100);
@@ -127,4 +126,29 @@ impl Request {
         self.repeated = Some(now);
         Some(self.answer.clone())
     }
+}
+
+/// One registration.
+pub(super) struct Pull {
+    pub(super) step: Step,
+    /// IV of the next message.
+    pub(super) iv: Iv,
+    /// The member's nonce, then both.
+    pub(super) nonces: Vec<u8>,
+    /// What was offered.
+    pub(super) policy: GroupPolicy,
+    pub(super) request: Request,
+}
+
+/// Where a registration stands.
+#[derive(PartialEq, Eq)]
+pub(super) enum Step {
+    /// Message 1 lies with the owner.
+    Asked,
+    /// Message 2 is sent.
+    Offered,
+    /// Message 3 lies with the owner.
+    Accepted,
+    /// Message 4 is sent, or the registration was refused.
+    Done,
 }

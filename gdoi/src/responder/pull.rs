@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use gikev2::Entropy;
 use gikev2::wire::{IkeSpi, WriteError};
 
-use super::association::{Association, Established, Request, State};
+use super::association::{Association, Established, Pull, Request, State, Step};
 use super::event::{AnswerError, Event, RegistrationHandle, RegistrationRequest, RejectReason};
 use super::{Arrival, AssociationHandle, Responder, Turn};
-use crate::crypto::Iv;
 use crate::group_keys::{self, Extent};
 use crate::phase1::{self, NONCE_LENGTH, Phase1};
 use crate::wire::{
@@ -17,31 +16,6 @@ use crate::wire::{
 };
 
 const EXCHANGE: ExchangeType = ExchangeType::GROUPKEY_PULL;
-
-/// One registration.
-pub(super) struct Pull {
-    step: Step,
-    /// IV of the next message.
-    iv: Iv,
-    /// The member's nonce, then both.
-    nonces: Vec<u8>,
-    /// What was offered.
-    policy: GroupPolicy,
-    request: Request,
-}
-
-/// Where a registration stands.
-#[derive(PartialEq, Eq)]
-enum Step {
-    /// Message 1 lies with the owner.
-    Asked,
-    /// Message 2 is sent.
-    Offered,
-    /// Message 3 lies with the owner.
-    Accepted,
-    /// Message 4 is sent, or the registration was refused.
-    Done,
-}
 
 impl Responder {
     /// Takes in message 1 or 3, or a repetition. Answers whether it was authentic.

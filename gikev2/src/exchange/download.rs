@@ -11,10 +11,7 @@ use crate::wire::{
     RekeyKeyBag, RekeySaPolicy, RekeySpi, Spi, WrappedKey,
 };
 
-use super::policy::{data_cipher, rekey_cipher};
-
-/// Why policy and keys do not fit; names the rule.
-pub(crate) type Mismatch = &'static str;
+use super::policy::{Mismatch, data_cipher, rekey_cipher};
 
 /// The keys of a Rekey SA from its keying material, which must have the exact length.
 pub(crate) fn rekey_keys(

@@ -9,7 +9,8 @@ use crate::wire::{
     RekeySaPolicy, SequenceNumbersId, Spi, Transform, TransformType,
 };
 
-use super::download::Mismatch;
+/// Why policy and keys do not fit; names the rule.
+pub(crate) type Mismatch = &'static str;
 
 /// The key wrap algorithm of every IKE SA and Rekey SA.
 const KEY_WRAP: KeyWrapId = KeyWrapId::KW_5649_256;

@@ -1,10 +1,10 @@
 //! What a GSA_INBAND_REKEY says (RFC 9838 §2.4.2): everything is checked and unwrapped before anything is handed over.
 
 use crate::exchange::delivery::{InbandRekey, read_deletes};
-use crate::exchange::download::{self, Mismatch};
+use crate::exchange::download;
 use crate::exchange::key_schedule::KeySchedule;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::policy::{self, Carrier};
+use crate::exchange::policy::{self, Carrier, Mismatch};
 
 use super::registration::rekey_key;
 

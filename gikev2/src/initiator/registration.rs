@@ -2,9 +2,9 @@
 //! anything is handed over.
 
 use crate::Secret;
-use crate::exchange::download::{self, Mismatch};
+use crate::exchange::download;
 use crate::exchange::payloads::Payloads;
-use crate::exchange::policy::{self, Carrier};
+use crate::exchange::policy::{self, Carrier, Mismatch};
 use crate::keys::tree::WorkingKeyPath;
 use crate::wire::{GroupSecurityAssociation, KeyDownload, NotifyType, RekeySpi};
 

@@ -97,7 +97,7 @@ impl<const LENGTH: usize> Proven<LENGTH> {
         }
         let (content, mac) = notify.data.split_first_chunk::<LENGTH>().ok_or(other)?;
         Ok(Self {
-            spi: RekeySpi::from_header(&header),
+            spi: header.rekey_spi(),
             message_id: header.message_id,
             content: *content,
             header: *message.first_chunk().ok_or(other)?,

@@ -207,7 +207,7 @@ impl Receiver {
     /// Whether an IKE message (without non-ESP marker) names one of our Rekey SAs; for routing among groups.
     pub fn owns(&self, message: &[u8]) -> bool {
         Header::parse(message).is_ok_and(|header| {
-            let spi = RekeySpi::from_header(&header);
+            let spi = header.rekey_spi();
             self.sas.iter().any(|sa| sa.spi == spi) || self.announced.contains(&spi)
         })
     }

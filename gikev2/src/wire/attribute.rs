@@ -3,10 +3,8 @@
 
 use super::error::{ParseError, WriteError};
 use super::reader::Reader;
+pub use super::writer::SHORT_FORM;
 use super::writer::Writer;
-
-/// Top bit of the type field: the attribute is short.
-pub const SHORT_FORM: u16 = 0x8000;
 
 /// One attribute. Which form a type has is part of its registration, so the form is kept and checked
 /// by whoever knows the type.

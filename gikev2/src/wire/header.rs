@@ -3,7 +3,7 @@
 use super::error::{Field, ParseError, WriteError};
 use super::reader::Reader;
 use super::registry::{ExchangeType, PayloadType};
-use super::spi::IkeSpi;
+use super::spi::{IkeSpi, RekeySpi};
 use super::writer::at_most;
 
 /// Octets of the header.
@@ -62,6 +62,11 @@ pub struct Header {
 }
 
 impl Header {
+    /// Returns the SPI of the Rekey SA, which fills both SPI fields of a GSA_REKEY header.
+    pub fn rekey_spi(&self) -> RekeySpi {
+        RekeySpi::from_halves(self.initiator_spi, self.responder_spi)
+    }
+
     /// Reads the header of a datagram (without non-ESP marker) and checks that its Length equals
     /// the datagram's.
     ///

@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use super::header::Header;
-
 /// SPI of one end of an IKE SA (RFC 7296 §3.1). All zero means "not known yet".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IkeSpi(pub [u8; 8]);
@@ -32,11 +30,6 @@ pub struct RekeySpi(pub [u8; 16]);
 impl RekeySpi {
     /// In a Delete payload: the receiver is excluded from the group (RFC 9838 §2.4.3).
     pub const ZERO: Self = Self([0; 16]);
-
-    /// The SPI that a GSA_REKEY header carries.
-    pub fn from_header(header: &Header) -> Self {
-        Self::from_halves(header.initiator_spi, header.responder_spi)
-    }
 
     /// Joins the two header fields.
     pub fn from_halves(initiator: IkeSpi, responder: IkeSpi) -> Self {

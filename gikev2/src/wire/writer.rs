@@ -3,8 +3,10 @@
 
 use zeroize::Zeroizing;
 
-use super::attribute::SHORT_FORM;
 use super::error::WriteError;
+
+/// Top bit of the type field: the attribute is short.
+pub const SHORT_FORM: u16 = 0x8000;
 
 /// Appends fields to a buffer that is wiped when it grows and when it is dropped.
 #[derive(Default)]

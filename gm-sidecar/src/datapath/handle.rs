@@ -16,6 +16,7 @@ use tokio::sync::mpsc;
 
 use super::aead::Provider;
 use super::diversion::Diversion;
+use super::events::{IkeDatagram, UnknownSpi};
 use super::files::Files;
 use super::path_reports::PathReports;
 use super::receiving::Receiver;
@@ -50,25 +51,6 @@ pub struct Handle {
     unknown_spi: Mutex<Option<mpsc::Receiver<UnknownSpi>>>,
     ike: Mutex<Option<mpsc::Receiver<IkeDatagram>>>,
     diversion: Arc<Diversion>,
-}
-
-/// ESP arrived with an SPI that no installed SA has: perhaps a rekey was missed. Unauthenticated,
-/// so at most one a second is reported.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UnknownSpi {
-    pub spi: Spi,
-    pub source: IpAddr,
-    pub destination: IpAddr,
-}
-
-/// An IKE message that arrived on the ESP port (RFC 3948 §2.2), without its non-ESP marker.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct IkeDatagram {
-    /// Where it came from.
-    pub source: SocketAddr,
-    /// Where it was sent to.
-    pub destination: SocketAddr,
-    pub message: Vec<u8>,
 }
 
 /// Sends IKE messages from the ESP port.

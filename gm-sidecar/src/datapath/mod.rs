@@ -9,6 +9,7 @@ mod busy_poll;
 mod config;
 mod delivery;
 mod diversion;
+mod events;
 mod files;
 mod filter;
 mod handle;
@@ -26,10 +27,10 @@ mod wire;
 pub use aead::Provider;
 pub use config::{Config, StartError};
 pub(crate) use diversion::remove as remove_diversion;
+pub use events::{IkeDatagram, UnknownSpi};
 pub use files::Files;
 pub use handle::{
-    CountersSnapshot, Handle, IkeDatagram, IkeSender, InstallError, SaStatistics, SenderStatistics,
-    UnknownSpi,
+    CountersSnapshot, Handle, IkeSender, InstallError, SaStatistics, SenderStatistics,
 };
 pub use shared::MulticastCopies;
 pub(crate) use sys::{join_source, send_ike};

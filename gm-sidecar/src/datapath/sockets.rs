@@ -12,6 +12,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::config::{Config, StartError};
+use super::steering::Source;
 use super::{steering, sys};
 use crate::guard::diversion_mark;
 
@@ -27,16 +28,6 @@ pub(super) struct Sockets {
     /// Raw ESP over IPv4 that the IP stack does not see; nothing until [`Self::take_diverted`].
     diverted: Option<Socket>,
     mark: u32,
-}
-
-/// A socket that receives.
-#[derive(Clone, Copy)]
-pub(super) struct Source<'a> {
-    pub(super) socket: &'a Socket,
-    pub(super) family: Family,
-    pub(super) encapsulation: Encapsulation,
-    /// Whether packets come here past the IP stack.
-    pub(super) is_diverted: bool,
 }
 
 fn index(family: Family) -> usize {

@@ -13,12 +13,21 @@ use gm_core::ip::Family;
 use gm_core::sad::Queues;
 use libc::sock_filter;
 use nix::sys::socket::{setsockopt, sockopt};
-use socket2::SockFilter;
+use socket2::{SockFilter, Socket};
 
 use super::filter::{
     EQUAL, Instruction, LOAD_32_BITS, LOAD_32_BITS_BEHIND, SKIP_IPV4_HEADER, program,
 };
-use super::sockets::Source;
+
+/// A socket that receives.
+#[derive(Clone, Copy)]
+pub(super) struct Source<'a> {
+    pub(super) socket: &'a Socket,
+    pub(super) family: Family,
+    pub(super) encapsulation: Encapsulation,
+    /// Whether packets come here past the IP stack.
+    pub(super) is_diverted: bool,
+}
 
 /// Octets from the begin of ESP to its IV: SPI and sequence number (RFC 4303 §2).
 const IV: u32 = 8;

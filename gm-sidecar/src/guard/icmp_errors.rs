@@ -11,7 +11,7 @@ use gm_core::member::traffic_plan::{PlanEntry, TrafficPlan, Treatment};
 use gm_core::spd::Selector;
 
 use super::matches::ROSTER_MARK;
-use super::ruleset::{Way, in_order};
+use super::rule_order::{Way, in_order};
 
 /// Name of the chain that judges quoted packets.
 pub(super) const CHAIN: &str = "quoted";

@@ -15,6 +15,7 @@ use gm_core::spd::Selector;
 use super::matches::{
     address_match, has_ports, later_fragment, names, portless, range_text, selector_match, words,
 };
+use super::rule_order::{Way, in_order};
 use super::{
     BYPASS, EXPOSED, Guard, UNMATCHED, clear, fragments, icmp_errors, table, translated, without,
 };
@@ -29,22 +30,6 @@ pub(crate) const LINK_CONTROL: &str = "nd-router-solicit, nd-router-advert, nd-n
 
 /// Pairs of addresses that are kept as examples of packets that match no permit.
 const EXAMPLES: usize = 16;
-
-/// Where a packet goes, as seen from this member.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
-    Outbound,
-    Inbound,
-}
-
-impl Way {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Outbound => "outbound",
-            Self::Inbound => "inbound",
-        }
-    }
-}
 
 /// The place at which a policy chain sees a packet.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -243,25 +228,6 @@ impl Guard {
         rules.push(format!("jump {policy}"));
         rules
     }
-}
-
-/// The list in the order in which a packet meets it: each entry with what it says of packets that go this way.
-pub(super) fn in_order(plan: &TrafficPlan, way: Way) -> Vec<(Selector, &PlanEntry)> {
-    let (local, group): (Vec<&PlanEntry>, Vec<&PlanEntry>) = plan
-        .entries
-        .iter()
-        .partition(|entry| entry.origin == Origin::Local);
-    let local = local.into_iter().map(|entry| match way {
-        Way::Outbound => (entry.selector.clone(), entry),
-        Way::Inbound => (entry.selector.mirrored(), entry),
-    });
-    let written = group.iter().map(|entry| (entry.selector.clone(), *entry));
-    let mirrored = group
-        .iter()
-        .map(|entry| (entry.selector.mirrored(), *entry))
-        // Whatever matches a selector of the list as written has been decided before.
-        .filter(|(mirrored, _)| !group.iter().any(|other| other.selector == *mirrored));
-    local.chain(written).chain(mirrored).collect()
 }
 
 fn policy(plan: &TrafficPlan, way: Way, check: Check) -> Vec<String> {

@@ -6,6 +6,10 @@
 //! rules catch whatever routing cannot tell apart. Rules in a row that look at nothing but the destination end up in a table
 //! (`destination_tables`).
 
+mod closed;
+mod forwarded_registrations;
+mod transit;
+
 use std::collections::HashSet;
 use std::net::IpAddr;
 
@@ -16,7 +20,6 @@ use gm_core::spd::Selector;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use super::ways::Ways;
-use super::{closed, forwarded_registrations, transit};
 use crate::guard::{ROSTER_MARK, fragment_mark, fragments_are_marked, translated_mark};
 
 pub(super) const MAIN_TABLE: u32 = 254;
@@ -426,5 +429,4 @@ pub(super) fn everything(family: Family) -> IpNet {
 }
 
 #[cfg(test)]
-#[path = "routing_plan_tests.rs"]
 mod tests;

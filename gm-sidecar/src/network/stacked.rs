@@ -5,7 +5,7 @@
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkMessage};
 
 use super::NetworkError;
-use super::tunnels::{kind, name};
+use super::link_attributes::{kind, name};
 
 /// A protected interface and the unprotected one that carries its IP traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,9 +4,10 @@
 //! server has admitted the member, so it names them before that takes anybody by surprise. One that encrypts is no
 //! interface to protect: its packets would be encrypted twice.
 
-use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkFlags, LinkInfo, LinkMessage};
+use rtnetlink::packet_route::link::{InfoKind, LinkFlags, LinkMessage};
 
 use super::kernel::Kernel;
+use super::link_attributes::{kind, name};
 use super::{NetworkError, stacked};
 
 /// Devices that the kernel's modules put into every network namespace, whether anybody uses them or not.
@@ -66,29 +67,6 @@ fn encrypting(links: &[LinkMessage], interfaces: &[String]) -> Option<NetworkErr
     })
 }
 
-pub(super) fn name(link: &LinkMessage) -> Option<&str> {
-    link.attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            LinkAttribute::IfName(name) => Some(name.as_str()),
-            _ => None,
-        })
-}
-
-pub(super) fn kind(link: &LinkMessage) -> Option<&InfoKind> {
-    let kinds = link
-        .attributes
-        .iter()
-        .flat_map(|attribute| match attribute {
-            LinkAttribute::LinkInfo(info) => info.as_slice(),
-            _ => &[],
-        });
-    kinds.into_iter().find_map(|info| match info {
-        LinkInfo::Kind(kind) => Some(kind),
-        _ => None,
-    })
-}
-
 /// The kind of a device that puts packets into other packets. A device of whose kind nothing is known is none.
 fn tunnel(link: &LinkMessage) -> Option<&InfoKind> {
     let kind = kind(link)?;
@@ -114,6 +92,8 @@ fn tunnel(link: &LinkMessage) -> Option<&InfoKind> {
 
 #[cfg(test)]
 mod tests {
+    use rtnetlink::packet_route::link::{LinkAttribute, LinkInfo};
+
     use super::*;
 
     fn link(name: &str, kind: InfoKind) -> LinkMessage {

@@ -35,7 +35,6 @@ use gikev2::{Entropy, Transmit};
 pub use self::admin::{AdminAnswer, AdminError, AdminRequest, AdminTicket};
 pub use self::lost_evictions::Eviction;
 pub use self::proposals::Proposal;
-pub use self::role::Role;
 
 use self::admin::AdminDesk;
 use self::agenda::Agenda;
@@ -280,4 +279,17 @@ impl KeyServer {
             .group(group_id)
             .map_or_else(|| group_id.to_string(), |group| group.policy.name.clone())
     }
+}
+
+/// Place of this key server among the others, as the consensus says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// It leads: it plans and delivers rekeys.
+    Primary,
+    Secondary {
+        /// Its name, when it is known.
+        primary: Option<String>,
+    },
+    /// Nobody leads that this one could reach: nothing is committed, and only what is committed already is granted.
+    NoQuorum,
 }

@@ -4,6 +4,7 @@
 //! may only read by `admin.readers` and `admin.administrators`.
 
 mod peers;
+mod response;
 mod routes;
 mod serve;
 mod signing_keys;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::extract::{Json, Path, State};
 use crds::admin::error::{ErrorBody, ErrorCode};
 
-use super::routes::{Answer, Refusal, refuse};
+use super::response::{Answer, Refusal, refuse};
 use crate::raft::{RemovalError, Role};
 use crate::runner::RunnerHandle;
 

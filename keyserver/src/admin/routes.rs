@@ -3,13 +3,11 @@
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::rejection::JsonRejection;
 use axum::extract::{DefaultBodyLimit, Json, Path, State};
-use axum::http::StatusCode;
 use axum::middleware;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::{delete, get, post, put};
-use crds::admin::error::{ErrorBody, ErrorCode};
+use crds::admin::error::ErrorCode;
 use crds::admin::path;
 use crds::admin::request::{
     AdmitRequest, DepartedRequest, EvictRequest, EvictTogetherRequest, RekeyAccepted, RekeyRequest,
@@ -18,6 +16,7 @@ use crds::admin::status::{EvictedIdentity, GroupStatus, MemberRow, ServerStatus}
 use crds::policy::{GroupPolicy, ValidatedPolicy};
 use keyserver_core::server::{AdminAnswer, AdminRequest, KeyServer};
 
+use super::response::{Answer, Body, Refusal, body, refuse};
 use super::trail::{about, follow};
 use super::{peers, signing_keys};
 use crate::config::Access;
@@ -53,41 +52,6 @@ pub fn router(runner: RunnerHandle, access: Access) -> Router {
         .layer(DefaultBodyLimit::max(LARGEST_BODY))
         .layer(middleware::from_fn_with_state(Arc::new(access), follow))
         .with_state(runner)
-}
-
-/// A refusal as an HTTP answer.
-pub(super) struct Refusal(ErrorBody);
-
-impl IntoResponse for Refusal {
-    fn into_response(self) -> Response {
-        let status = StatusCode::from_u16(self.0.code.http_status())
-            .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let mut response = (status, Json(&self.0)).into_response();
-        response.extensions_mut().insert(self.0);
-        response
-    }
-}
-
-impl From<ErrorBody> for Refusal {
-    fn from(body: ErrorBody) -> Self {
-        Self(body)
-    }
-}
-
-pub(super) fn refuse(code: ErrorCode, message: impl Into<String>) -> Refusal {
-    Refusal(ErrorBody {
-        code,
-        message: message.into(),
-        primary: None,
-    })
-}
-
-pub(super) type Answer<T> = Result<Json<T>, Refusal>;
-pub(super) type Body<T> = Result<Json<T>, JsonRejection>;
-
-pub(super) fn body<T>(body: Body<T>) -> Result<T, Refusal> {
-    body.map(|Json(body)| body)
-        .map_err(|error| refuse(ErrorCode::BadRequest, error.body_text()))
 }
 
 async fn of_group<T: Send + 'static>(

@@ -12,7 +12,7 @@ use keyserver_core::server::AdminRequest;
 use keyserver_core::state::signing_key::{algorithm_name, fingerprint};
 use zeroize::Zeroizing;
 
-use super::routes::{Answer, Body, Refusal, body, refuse};
+use super::response::{Answer, Body, Refusal, body, refuse};
 use super::trail::about;
 use crate::runner::RunnerHandle;
 use crate::signing_key::{self, SigningKeyError, SigningKeyMaterial};

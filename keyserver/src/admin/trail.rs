@@ -12,7 +12,7 @@ use gikev2::crypto::certificate;
 use runtime::https::Caller;
 use runtime::tell;
 
-use super::routes::refuse;
+use super::response::refuse;
 use crate::config::Access;
 use crate::messages;
 

@@ -9,7 +9,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::raft::VoteRequest;
 use runtime::tell;
 
-use super::consensus::Links;
+use super::handles::Links;
 use super::state_machine::Application;
 use super::transport::{Answer, Request};
 use crate::messages;

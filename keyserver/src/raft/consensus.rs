@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 use prometheus_client::metrics::counter::Counter;
 use rustls::{ClientConfig, ServerConfig};
@@ -13,18 +12,19 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::cold_start::control_elections;
-use super::foreign_peers::ForeignPeers;
-use super::join_requests::JoinRequests;
+use super::election::Witnesses;
+use super::handles::{Links, Timing};
+use super::listener::serve;
 use super::membership::MembershipManager;
-use super::removal::Removal;
-use super::role::{Role, watch_role};
+use super::role::Role;
+use super::role_watcher::watch_role;
 use super::roster::Roster;
+use super::rpc_server::Service;
 use super::state_machine::{Application, StateMachine};
 use super::succession::watch_elections;
-use super::transport::{Heard, Network, Peers, Service, serve};
-use super::witnesses::Witnesses;
+use super::transport::{Network, Peers};
 use crate::raft::state_machine::Raft;
-use crate::raft_types::{KeyServerNode, NodeId, SigningKeys};
+use crate::raft_types::SigningKeys;
 use crate::storage::Store;
 
 /// Entries between two snapshots.
@@ -35,33 +35,6 @@ const SNAPSHOT_OCTETS: usize = 16 << 20;
 const SNAPSHOT_CHECK: Duration = Duration::from_secs(5);
 /// Entries kept behind a snapshot, for key servers that lag a little.
 const KEPT_ENTRIES: u64 = 500;
-
-/// Times of the consensus.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    /// Between heartbeats of the leader.
-    pub heartbeat: Duration,
-    /// Shortest time without a leader before an election.
-    pub election_minimum: Duration,
-    /// Longest; also how long a leader stays one without a majority.
-    pub election_maximum: Duration,
-    /// After how long a silent voter's place is given to a learner.
-    pub voter_replacement: Duration,
-    /// Longest life of a connection between key servers. Another one takes its place before.
-    pub connection_lifetime: Duration,
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        Self {
-            heartbeat: Duration::from_millis(150),
-            election_minimum: Duration::from_millis(500),
-            election_maximum: Duration::from_millis(1000),
-            voter_replacement: Duration::from_secs(30),
-            connection_lifetime: Duration::from_secs(86_400),
-        }
-    }
-}
 
 /// What a consensus is started with.
 pub struct Settings {
@@ -105,39 +78,6 @@ pub enum ConsensusError {
 pub struct Consensus<A: Application> {
     pub links: Links<A>,
     tasks: JoinSet<()>,
-}
-
-/// The ways to a running consensus; clones share them. What is in a `watch` channel follows every change.
-#[derive(Clone)]
-pub struct Links<A: Application> {
-    pub raft: Raft<A>,
-    pub store: Store,
-    pub peers: Peers,
-    pub role: watch::Receiver<Role>,
-    /// When the primary was last heard here.
-    pub heard: watch::Receiver<Option<Heard>>,
-    pub roster: watch::Receiver<Roster>,
-    /// Key servers that were refused: of another formation, or not configured.
-    pub foreign_peers: Arc<ForeignPeers>,
-    /// What this key server waits for while there is no primary it works with.
-    pub waiting: watch::Sender<Option<String>>,
-    /// Becomes true when a leader contradicts an entry that was committed here. This node must then discard its log.
-    pub diverged: watch::Sender<bool>,
-    pub(super) application: A,
-    pub(super) witnesses: Witnesses,
-    pub(super) join_requests: Arc<JoinRequests>,
-    pub(super) removals: mpsc::Sender<Removal>,
-    pub(super) timing: Timing,
-}
-
-impl<A: Application> Links<A> {
-    /// The leader, as far as it is known here; it may be this node.
-    pub(super) fn leader(&self) -> Option<(NodeId, KeyServerNode)> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let leader = metrics.current_leader?;
-        Some((leader, metrics.membership_config.get_node(&leader)?.clone()))
-    }
 }
 
 impl<A: Application> Consensus<A> {

@@ -4,7 +4,7 @@ use keyserver_core::cooperation;
 use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver;
 
-use super::consensus::Links;
+use super::handles::Links;
 use super::state_machine::Application;
 use super::succession::survey;
 use crate::raft_types::{KeyServerNode, Metrics, NodeId};

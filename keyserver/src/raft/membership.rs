@@ -12,7 +12,7 @@ use openraft::async_runtime::WatchReceiver;
 use runtime::tell;
 use tokio::sync::{mpsc, watch};
 
-use super::consensus::Links;
+use super::handles::Links;
 use super::plan::{self, Obstacle, Step, View};
 use super::removal::{Removal, RemovalError};
 use super::role::Role;

@@ -2,26 +2,32 @@
 
 mod cold_start;
 mod consensus;
+mod election;
 mod foreign_peers;
 mod formation;
+mod handles;
 mod handover;
 mod join_requests;
+mod listener;
 mod membership;
 mod plan;
 mod proposal;
 mod removal;
 mod role;
+mod role_watcher;
 mod roster;
+mod rpc_server;
 pub mod state_machine;
 mod succession;
 pub mod transport;
 mod witnesses;
 
-pub use consensus::{Consensus, ConsensusError, Links, Settings, Timing};
+pub use consensus::{Consensus, ConsensusError, Settings};
+pub use election::Witnesses;
 pub use foreign_peers::{ForeignPeer, ForeignPeers};
+pub use handles::{Links, Timing};
 pub use plan::{Obstacle, Step, View, desired_voters, next_step, removal_step};
 pub use proposal::ProposeError;
 pub use removal::RemovalError;
 pub use role::Role;
 pub use roster::{InitialMember, Roster};
-pub use witnesses::Witnesses;

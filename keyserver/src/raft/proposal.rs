@@ -5,7 +5,7 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 
-use super::consensus::Links;
+use super::handles::Links;
 use super::state_machine::Application;
 use super::transport::{Answer, Applied, CallError, Lane, ProposalRefusal, Request};
 use crate::raft_types::CommandOctets;

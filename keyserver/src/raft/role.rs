@@ -5,16 +5,7 @@
 //! a majority keeps answering.
 
 use std::fmt;
-use std::time::Duration;
 
-use openraft::async_runtime::WatchReceiver;
-use openraft::{Instant as _, ReadPolicy};
-use tokio::sync::watch;
-
-use super::consensus::Links;
-use super::state_machine::Application;
-use crate::messages;
-use crate::raft::state_machine::Raft;
 use crate::raft_types::KeyServerNode;
 
 /// What this key server is now.
@@ -49,98 +40,4 @@ impl fmt::Display for Role {
             Self::Replica { primary: None } => formatter.write_str("replica without a primary"),
         }
     }
-}
-
-/// Follows the consensus and publishes the role until the node stops.
-pub(super) async fn watch_role<A: Application>(links: Links<A>, roles: watch::Sender<Role>) {
-    let (raft, lease) = (&links.raft, links.timing.election_maximum);
-    let mut metrics = raft.metrics();
-    let mut confirmed: Option<(u64, u64, bool)> = None;
-    let mut last_confirmed_term = None;
-    let mut recovered = false;
-    loop {
-        let (leads, term, running, empty) = {
-            let metrics = metrics.borrow_and_update();
-            (
-                metrics.state.is_leader(),
-                metrics.current_term,
-                metrics.running_state.is_ok(),
-                metrics.last_log_index.is_none(),
-            )
-        };
-        if !running {
-            roles.send_if_modified(|role| set(role, Role::Joining));
-            return;
-        }
-        let alone = raft.voter_ids().count() == 1;
-        let role = if leads {
-            // Whoever joins is a replica first, however soon it was elected.
-            let replica = Role::Replica { primary: None };
-            roles.send_if_modified(|role| *role == Role::Joining && set(role, replica));
-            if confirmed.is_none_or(|(of, ..)| of != term) {
-                confirmed = None;
-                if let Some(index) = confirm(raft, lease).await {
-                    let witnessed = match last_confirmed_term.replace(term) {
-                        Some(last) if last == term => links.is_followed_by_witnesses(term).await,
-                        _ => links.is_elected_by_witnesses(term).await,
-                    };
-                    confirmed = Some((term, index, witnessed));
-                }
-            }
-            // Proposals are refused by the consensus itself once the lease is over; this only decides
-            // when to say so, and a busy host is not a lost majority.
-            let acknowledged = metrics.borrow_watched().last_quorum_acked;
-            let held = alone || acknowledged.is_some_and(|at| at.elapsed() < lease * 2);
-            match confirmed {
-                Some((term, index, witnessed)) if held => Role::Primary {
-                    term,
-                    index,
-                    witnessed,
-                },
-                _ => {
-                    confirmed = None;
-                    Role::Replica { primary: None }
-                }
-            }
-        } else {
-            confirmed = None;
-            // A node that has just started may be behind what it had shown before. Asking the consensus whether it has
-            // begun would change its metrics, and this loop would never rest.
-            if !recovered && !empty {
-                recovered = raft.wait_for_recovery(Some(lease)).await.is_ok();
-            }
-            if recovered {
-                let heard = links.heard.borrow().map(|heard| heard.at);
-                let lately =
-                    heard.is_some_and(|at| runtime::clock::now().duration_since(at) < lease * 2);
-                let primary = links.leader().filter(|_| lately).map(|(_, node)| node);
-                Role::Replica { primary }
-            } else {
-                Role::Joining
-            }
-        };
-        recovered |= confirmed.is_some();
-        roles.send_if_modified(|current| set(current, role));
-        // The lease can end without any change of the metrics.
-        tokio::select! {
-            changed = metrics.changed() => if changed.is_err() { return; },
-            () = tokio::time::sleep(lease / 4) => {}
-        }
-    }
-}
-
-fn set(current: &mut Role, new: Role) -> bool {
-    let differs = *current != new;
-    if differs {
-        runtime::tell!(&messages::ROLE_CHANGED, from = %current, to = %new);
-        *current = new;
-    }
-    differs
-}
-
-/// Proves leadership by a majority and waits until all that was committed is applied.
-async fn confirm<A: Application>(raft: &Raft<A>, lease: Duration) -> Option<u64> {
-    let proof = raft.ensure_linearizable(ReadPolicy::ReadIndex);
-    let read = tokio::time::timeout(lease, proof).await.ok()?.ok()?;
-    Some(read.index())
 }

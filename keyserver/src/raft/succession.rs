@@ -8,7 +8,7 @@ use std::time::Duration;
 use keyserver_core::cooperation::{self, Succession, View};
 use openraft::async_runtime::WatchReceiver;
 
-use super::consensus::Links;
+use super::handles::Links;
 use super::state_machine::Application;
 use crate::raft_types::{KeyServerNode, Metrics, answered_within, entries_behind};
 

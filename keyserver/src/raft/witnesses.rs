@@ -4,53 +4,18 @@
 //! its own disk, so it still votes but is no witness. It shows this by omitting its last log ID from its vote response,
 //! a field that Raft does not need. The leader holds every committed entry if each majority contains a witness.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::join_all;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{VoteRequest, VoteResponse};
-use tokio::sync::watch;
+use openraft::raft::VoteRequest;
 
-use super::consensus::Links;
+use super::election::Election;
+use super::handles::Links;
 use super::state_machine::Application;
 use super::transport::{Answer, Lane, Request};
-use crate::raft_types::{NodeId, StoredMembership, Types, Vote};
-
-/// The responses to this node's last election; clones share them.
-#[derive(Clone, Default)]
-pub struct Witnesses(watch::Sender<Election>);
-
-#[derive(Default)]
-struct Election {
-    term: u64,
-    /// Whether each voter is a witness, once its request has a response or has failed.
-    voters: BTreeMap<NodeId, bool>,
-    /// The leader that transferred its leadership to this node, with its term. It had sent its whole log.
-    transfer: Option<(NodeId, u64)>,
-}
-
-impl Witnesses {
-    /// Records how `voter` responded to the vote request for `term`; `None` if it did not.
-    pub(super) fn record(&self, term: u64, voter: NodeId, response: Option<&VoteResponse<Types>>) {
-        let witness = response.is_some_and(|it| it.vote_granted && it.last_log_id.is_some());
-        self.0.send_modify(|election| {
-            if term > election.term {
-                election.term = term;
-                election.voters.clear();
-            }
-            if term == election.term {
-                election.voters.insert(voter, witness);
-            }
-        });
-    }
-
-    /// Records that the leader of `term` transfers its leadership.
-    pub(super) fn record_transfer(&self, leader: NodeId, term: u64) {
-        self.0
-            .send_modify(|election| election.transfer = Some((leader, term)));
-    }
-}
+use crate::raft_types::{NodeId, StoredMembership, Vote};
 
 impl<A: Application> Links<A> {
     /// Returns whether witnesses elected this node for `term`. Waits briefly for votes that the election did not need.

@@ -17,7 +17,11 @@ use serde_json::Value;
 use super::connection::Connection;
 use super::error::ClusterError;
 use super::member;
-use super::protected::{TCP, UDP};
+
+/// Protocol numbers.
+pub(super) const TCP: u8 = 6;
+
+pub(super) const UDP: u8 = 17;
 
 /// A member that takes part in a test.
 #[derive(Clone, Debug)]

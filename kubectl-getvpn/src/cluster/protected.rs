@@ -8,12 +8,9 @@ use operator_core::migration::networks;
 use operator_core::{namespace, policy};
 
 use super::connection::Connection;
-use super::connectivity::Participant;
+use super::connectivity::{Participant, TCP, UDP};
 use super::error::ClusterError;
 
-/// Protocol numbers.
-pub(super) const TCP: u8 = 6;
-pub(super) const UDP: u8 = 17;
 const ICMP: u8 = 1;
 const ICMP_V6: u8 = 58;
 

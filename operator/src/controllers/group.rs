@@ -42,7 +42,8 @@ use crate::fetch::Namespace;
 use crate::judged::Findings;
 use crate::sharing;
 use crate::status::{self, now};
-use key_server_set::{Fault, SetState};
+use admission::Fault;
+use key_server_set::SetState;
 use program::{Programmed, Wanted};
 
 /// How often key servers are asked while nothing is under way: they tell nobody by themselves.

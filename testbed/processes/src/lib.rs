@@ -2,6 +2,7 @@
 //! ([`Daemon`], [`ProcessRecord`]). Errors say what was run and what it said.
 
 mod command;
+mod kill;
 mod memory;
 mod process;
 mod stat;
@@ -10,8 +11,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 pub use command::{find, inside, run, run_while, run_with_input, shown, tail, tail_of};
+pub use kill::kill_tree;
 pub use memory::copies_in_memory;
-pub use process::{Daemon, ProcessRecord, kill_all, kill_tree, spawn};
+pub use process::{Daemon, ProcessRecord, kill_all, spawn};
 pub use stat::{Stat, with_descendants};
 
 /// Why a program did not do what it should.

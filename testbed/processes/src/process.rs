@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Error;
 use crate::command::{shown, tail_of};
-use crate::stat::{Stat, with_descendants};
+use crate::stat::Stat;
 
 /// How often the end of a process is looked for.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -131,14 +131,6 @@ pub fn kill_all(pids: &[i32], limit: Duration) -> Result<(), Error> {
     records
         .iter()
         .try_for_each(|record| record.wait_gone(limit))
-}
-
-/// Kills a process and all that it started, directly or not.
-pub fn kill_tree(pid: u32) {
-    for pid in with_descendants(&[pid], &Stat::all()) {
-        // One that has ended needs no signal.
-        let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
-    }
 }
 
 /// A program that runs until this is dropped. It has a process group of its own: Ctrl-C on the terminal reaches only its owner,

@@ -91,7 +91,7 @@ impl Receiver {
         if header.exchange != ExchangeType::GSA_REKEY || header.flags.is_response() {
             return Err(RekeyError::Header);
         }
-        let spi = RekeySpi::from_header(&header);
+        let spi = header.rekey_spi();
         let announced = self.announced.contains(&spi);
         let unknown = || RekeyError::UnknownSpi { announced };
         let index = self.sas.iter().position(|sa| sa.spi == spi);

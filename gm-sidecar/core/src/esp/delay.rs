@@ -6,8 +6,6 @@
 
 use std::time::Duration;
 
-use crate::ip::Family;
-
 /// Octets of the header.
 pub const LENGTH: usize = 12;
 /// Private IP-D3P type: group pseudotime in milliseconds.
@@ -15,10 +13,10 @@ const TYPE: u8 = 129;
 
 /// The header's octets.
 #[inline]
-pub fn write(inner: Family, milliseconds: u64) -> [u8; LENGTH] {
+pub fn write(next_header: u8, milliseconds: u64) -> [u8; LENGTH] {
     let t = milliseconds.to_be_bytes();
     [
-        super::layout::next_header(inner),
+        next_header,
         TYPE,
         0,
         LENGTH as u8,
@@ -52,6 +50,8 @@ pub fn inside_window(sent: u64, now: u64, window: Duration) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::esp::layout::next_header;
+    use crate::ip::Family;
 
     #[test]
     fn window_edges_are_inside_and_one_more_is_not() {
@@ -66,10 +66,10 @@ mod tests {
 
     #[test]
     fn header_has_the_layout_of_the_contract() {
-        let octets = write(Family::V4, 0x0102_0304_0506_0708);
+        let octets = write(next_header(Family::V4), 0x0102_0304_0506_0708);
         assert_eq!(octets, [4, 129, 0, 12, 1, 2, 3, 4, 5, 6, 7, 8]);
         assert_eq!(read(&octets), Some((4, 0x0102_0304_0506_0708)));
-        assert_eq!(write(Family::V6, 0)[0], 41);
+        assert_eq!(write(next_header(Family::V6), 0)[0], 41);
         for (at, wrong) in [(1, 1), (2, 1), (3, 16)] {
             let mut octets = octets;
             octets[at] = wrong;

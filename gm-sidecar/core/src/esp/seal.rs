@@ -56,7 +56,8 @@ impl Sealer {
         let (text, icv) = rest.split_at_mut(rest.len() - ICV);
         let mut next = next_header(self.family);
         if let Some(milliseconds) = self.pseudotime {
-            text[..delay::LENGTH].copy_from_slice(&delay::write(self.family, milliseconds));
+            text[..delay::LENGTH]
+                .copy_from_slice(&delay::write(next_header(self.family), milliseconds));
             next = protocol::EXPERIMENT;
         }
         let padding = layout.padding(inner);

@@ -17,12 +17,11 @@ use std::time::{Duration, Instant};
 use gikev2::Secret;
 
 pub(super) use self::candidate::{Candidate, Delays, UnusablePolicy, soft_limit};
-pub(super) use self::senders::Senders;
 
 use super::pseudotime::Correction;
 use super::status::{KeyPhase, TrafficKeyReport};
 use crate::data_plane::{AntiReplay, SecurityAssociation};
-use crate::esp::{Algorithm, Encapsulation, KeyMaterial, Numbers, Spi};
+use crate::esp::{Algorithm, Encapsulation, KeyMaterial, Numbers, SenderId, Spi};
 use crate::ip::Family;
 
 /// SPIs remembered after their keys are gone.
@@ -385,4 +384,15 @@ impl TrafficKeys {
             })
             .collect()
     }
+}
+
+/// What one registration granted. Nobody else has these Sender-IDs under the keys that it named and under those that rekeys
+/// bring after it. Under others they may be somebody's: in a new epoch the key servers grant them again from the first,
+/// while keys of the epoch before may still be in use (RFC 9838 §2.5).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Senders {
+    /// One for each queue of the packet path.
+    pub(super) ids: Vec<SenderId>,
+    /// Bits of a Sender-ID in the IV; without them senders cannot be told apart.
+    pub(super) bits: Option<u8>,
 }

@@ -1,41 +1,20 @@
 //! From the wire to the TUN: SA, replay, open, selectors.
 
-use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::suspect::{Opening, Suspect};
-use super::{Installed, InstalledSa, Queues, ReplayWindows, TrafficCounters};
+use super::{Installed, InstalledSa, Outer, Queues, ReplayWindows, TrafficCounters};
 use crate::drop_reason::DropReason;
-use crate::esp::Encapsulation;
 use crate::esp::delay;
 use crate::esp::open::{Envelope, open};
 use crate::esp::{Numbers, SenderId, Spi};
-use crate::ip::Family;
 use crate::ip::congestion;
 use crate::ip::flow::{Flow, number};
 use crate::ip::header::Header;
 use crate::offenders::{Offence, Offender};
 use crate::spd::{FlowCache, Verdict};
-
-/// What is known of a packet from its outer headers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Outer {
-    pub source: IpAddr,
-    pub destination: IpAddr,
-    pub traffic_class: u8,
-    pub encapsulation: Encapsulation,
-}
-
-impl Outer {
-    fn family(&self) -> Family {
-        match self.destination {
-            IpAddr::V4(_) => Family::V4,
-            IpAddr::V6(_) => Family::V6,
-        }
-    }
-}
 
 /// A packet that may not pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

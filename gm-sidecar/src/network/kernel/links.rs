@@ -10,7 +10,7 @@ use rtnetlink::packet_route::link::{
 
 use super::{Kernel, collect, number, refused, settle};
 use crate::network::NetworkError;
-use crate::network::tunnels::{kind, name};
+use crate::network::link_attributes::{kind, name};
 
 /// Switches of one device, by number (`linux/if_link.h`, `linux/ip.h`).
 const IFLA_INET_CONF: u16 = 1;

@@ -15,7 +15,7 @@ use crds::policy::{RekeyPolicy, RekeyTransport};
 
 use crate::state::group::Group;
 use crate::state::membership::Member;
-use crate::state::rekey_sa::SentRekey;
+use crate::state::sent_rekeys::SentRekey;
 use waiting::{Step, Waiting};
 
 /// Pause between two batches while the first is not acknowledged.

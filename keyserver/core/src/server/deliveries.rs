@@ -15,7 +15,7 @@ use crate::outcome::Outcome;
 use crate::rekey::delivery::Recipient;
 use crate::state::command::{Action, Command, Rekey, RekeyReason};
 use crate::state::group::Group;
-use crate::state::rekey_sa::SentRekey;
+use crate::state::sent_rekeys::SentRekey;
 
 /// Whether a rekey carries traffic keys. The acknowledgement of another one says nothing about who has them.
 const fn tells_traffic_keys(sent: &SentRekey) -> bool {

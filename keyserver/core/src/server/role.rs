@@ -4,22 +4,9 @@ use std::time::Instant;
 
 use gikev2::Entropy;
 
-use super::{AdminError, KeyServer};
+use super::{AdminError, KeyServer, Role};
 use crate::log_time::TICK_INTERVAL;
 use crate::state::command::Action;
-
-/// Place of this key server among the others, as the consensus says.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// It leads: it plans and delivers rekeys.
-    Primary,
-    Secondary {
-        /// Its name, when it is known.
-        primary: Option<String>,
-    },
-    /// Nobody leads that this one could reach: nothing is committed, and only what is committed already is granted.
-    NoQuorum,
-}
 
 impl KeyServer {
     /// Takes in what the consensus says about this key server's role.

@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use super::key_tree::GroupTree;
 use super::membership::{Member, Membership};
-use super::rekey_sa::{RekeySa, SentRekeys};
+use super::rekey_sa::RekeySa;
 use super::sender_id::SenderIds;
+use super::sent_rekeys::SentRekeys;
 use super::signing_key::{Announcement, SigningKey};
 use super::traffic_key::{Associations, TrafficKey};
 use crate::log_time::LogTime;

@@ -9,6 +9,7 @@ pub mod key_tree;
 pub mod membership;
 pub mod rekey_sa;
 pub mod sender_id;
+pub mod sent_rekeys;
 pub mod signing_key;
 pub mod spi;
 pub mod traffic_key;

@@ -7,7 +7,7 @@ use gikev2::crypto::digest::sha256;
 use serde::{Deserialize, Serialize};
 
 use super::membership::Membership;
-use super::rekey_sa::SentRekey;
+use super::sent_rekeys::SentRekey;
 use crate::log_time::LogTime;
 use crate::secret::SecretBytes;
 

@@ -43,7 +43,7 @@ pub enum CallError {
 
 /// Prepares the socket of a connection between key servers. Latency matters more than packets. A peer that has gone without a
 /// word is noticed within half a minute: until then it holds a place.
-pub(super) fn prepare(stream: &TcpStream) {
+pub(crate) fn prepare(stream: &TcpStream) {
     let socket = SockRef::from(stream);
     let probes = TcpKeepalive::new()
         .with_time(Duration::from_secs(10))

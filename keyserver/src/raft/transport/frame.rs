@@ -23,7 +23,7 @@ use crate::storage::Identity;
 /// Version of this layout.
 pub(crate) const VERSION: u8 = 3;
 /// Longest frame accepted. Peers are authenticated before; this bounds mistakes.
-pub(super) const LONGEST: usize = 64 << 20;
+pub(crate) const LONGEST: usize = 64 << 20;
 /// Memory is taken for so many octets of a frame first, and then for as many again as are there.
 const FIRST_STEP: usize = 64 << 10;
 /// How long a frame may take from its first octet to its last, either way. Who asked has given up long before.
@@ -46,7 +46,7 @@ pub(crate) struct Frame {
 
 impl Frame {
     /// A message of the node `own`.
-    pub(super) fn new(own: Identity, target: NodeId, id: u64, body: Body) -> Self {
+    pub(crate) fn new(own: Identity, target: NodeId, id: u64, body: Body) -> Self {
         Self {
             incarnation: own.incarnation,
             sender: own.node_id,

@@ -16,18 +16,18 @@ pub struct Exchanged {
 
 /// Counts the messages of one peer.
 #[derive(Debug, Default)]
-pub(super) struct Meter(Mutex<Exchanged>);
+pub(crate) struct Meter(Mutex<Exchanged>);
 
 impl Meter {
     /// A message of so many octets went out.
-    pub(super) fn sent(&self, octets: usize) {
+    pub(crate) fn sent(&self, octets: usize) {
         let mut exchanged = lock(&self.0);
         exchanged.messages_sent += 1;
         exchanged.octets_sent += octets as u64;
     }
 
     /// A message of so many octets came in.
-    pub(super) fn received(&self, octets: usize) {
+    pub(crate) fn received(&self, octets: usize) {
         let mut exchanged = lock(&self.0);
         exchanged.messages_received += 1;
         exchanged.octets_received += octets as u64;
@@ -49,7 +49,7 @@ impl Meters {
     }
 
     /// What counts the messages of the key server at `address`.
-    pub(super) fn of(&self, address: &str) -> Arc<Meter> {
+    pub(crate) fn of(&self, address: &str) -> Arc<Meter> {
         let mut meters = lock(&self.by_address);
         meters.entry(address.to_owned()).or_default().clone()
     }

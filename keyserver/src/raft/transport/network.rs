@@ -16,7 +16,8 @@ use tokio::sync::watch;
 
 use super::connection::CallError;
 use super::frame::{Answer, Request, SnapshotChunk};
-use super::peers::{Lane, Peers, unexpected};
+use super::peers::{Peers, unexpected};
+use super::persistent_connection::Lane;
 use super::pre_vote_log::{Heard, PreVoteLog};
 use crate::raft::Witnesses;
 use crate::raft_types::{

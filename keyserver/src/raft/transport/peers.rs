@@ -15,23 +15,12 @@ use tokio::sync::watch;
 use super::connection::CallError;
 use super::frame::{ANYONE, Answer, Hello, Introduction, Refusal, Request};
 use super::meter::Meters;
-use super::persistent_connection::{PersistentConnection, State};
+use super::persistent_connection::{Lane, PersistentConnection, State};
 use super::resolver::Resolver;
 use super::sightings::Sightings;
 use crate::messages;
 use crate::raft_types::NodeId;
 use crate::storage::Store;
-
-/// Kind of traffic with a connection of its own.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Lane {
-    /// Votes, heartbeats, leadership transfer, hello.
-    Control,
-    Log,
-    Snapshot,
-    /// Commands forwarded to the leader.
-    Proposals,
-}
 
 /// All connections this key server makes; clones share them.
 #[derive(Clone)]
@@ -73,7 +62,7 @@ impl Peers {
     }
 
     /// Where peers spoke from.
-    pub(super) fn sightings(&self) -> Sightings {
+    pub(crate) fn sightings(&self) -> Sightings {
         self.0.sightings.clone()
     }
 

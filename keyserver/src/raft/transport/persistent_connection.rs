@@ -20,10 +20,20 @@ use tokio_rustls::TlsConnector;
 
 use super::connection::{Connection, prepare};
 use super::meter::Meter;
-use super::peers::Lane;
 use super::reach::reach;
 use super::resolver::Resolver;
 use crate::{certificates, messages};
+
+/// Kind of traffic with a connection of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Lane {
+    /// Votes, heartbeats, leadership transfer, hello.
+    Control,
+    Log,
+    Snapshot,
+    /// Commands forwarded to the leader.
+    Proposals,
+}
 
 /// How long the look-up of a name, the connection and its handshake may take together.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,7 +41,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// How long a connection goes on that was made under credentials which were replaced since. Kubernetes may take two
 /// minutes to bring a Secret to every node.
-pub(super) const PATIENCE: Duration = Duration::from_secs(300);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(300);
 
 /// Whether requests can be made.
 #[derive(Clone)]
@@ -212,7 +222,7 @@ async fn end_of(proven: &Proven) -> String {
 }
 
 /// Completes when there are other credentials.
-pub(super) async fn changed<T>(credentials: &mut watch::Receiver<T>) {
+pub(crate) async fn changed<T>(credentials: &mut watch::Receiver<T>) {
     if credentials.changed().await.is_err() {
         // Nobody can replace them any more.
         std::future::pending().await

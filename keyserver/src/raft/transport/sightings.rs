@@ -15,11 +15,11 @@ const MOST: usize = 16;
 
 /// Where key servers were last heard from, by `host:port` of their consensus endpoints. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Sightings(Arc<Mutex<BTreeMap<String, IpAddr>>>);
+pub(crate) struct Sightings(Arc<Mutex<BTreeMap<String, IpAddr>>>);
 
 impl Sightings {
     /// The key server whose endpoint is `endpoint` spoke from `source`.
-    pub(super) fn note(&self, endpoint: &str, source: IpAddr) {
+    pub(crate) fn note(&self, endpoint: &str, source: IpAddr) {
         let mut seen = lock(&self.0);
         if seen.len() >= MOST && !seen.contains_key(endpoint) {
             seen.pop_first();
@@ -28,7 +28,7 @@ impl Sightings {
     }
 
     /// Where that endpoint should be.
-    pub(super) fn address(&self, endpoint: &str) -> Option<SocketAddr> {
+    pub(crate) fn address(&self, endpoint: &str) -> Option<SocketAddr> {
         let port = endpoint.rsplit_once(':')?.1.parse().ok()?;
         let seen = lock(&self.0);
         seen.get(endpoint)

@@ -7,10 +7,24 @@ use operator_core::key_server::build::secrets::TLS_CERTIFICATE;
 use operator_core::key_server::inputs::{Certificate, Inputs};
 use zeroize::Zeroizing;
 
-use super::key_server_set::Fault;
 use crate::api;
 use crate::authority::present;
 use crate::controllers::worker::Worker;
+use crate::error::Error;
+
+/// What was not done.
+pub(super) enum Fault {
+    /// The group asks for what there cannot be.
+    Rejected(operator_core::group::Rejection),
+    /// Something did not work.
+    Error(Error),
+}
+
+impl From<Error> for Fault {
+    fn from(error: Error) -> Self {
+        Self::Error(error)
+    }
+}
 
 /// What is not admitted and served all the same, by object, as in installations of earlier versions.
 /// Errors: The first fault where groups are kept to what is admitted.

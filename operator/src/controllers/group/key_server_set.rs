@@ -18,7 +18,7 @@ use operator_core::key_server::storage::{self, StorageStep};
 use operator_core::names;
 use serde_json::json;
 
-use super::admission;
+use super::admission::{self, Fault};
 use crate::api;
 use crate::apply::aside;
 use crate::controllers::worker::{Memory, Worker};
@@ -46,20 +46,6 @@ pub(super) struct SetState {
     pub(super) growing: Vec<String>,
     /// What the operator does not admit and serves all the same, by object.
     pub(super) remarks: Vec<(String, String)>,
-}
-
-/// What was not done.
-pub(super) enum Fault {
-    /// The group asks for what there cannot be.
-    Rejected(operator_core::group::Rejection),
-    /// Something did not work.
-    Error(Error),
-}
-
-impl From<Error> for Fault {
-    fn from(error: Error) -> Self {
-        Self::Error(error)
-    }
 }
 
 /// Looks at the key servers of `host`. What is found out is in `state`, whatever fails.

@@ -1,18 +1,7 @@
 //! The Sender-IDs with which this member seals, and under which keys they are its own.
 
-use super::{Candidate, TrafficKeys};
+use super::{Candidate, Senders, TrafficKeys};
 use crate::esp::{Numbers, SenderId, Spi};
-
-/// What one registration granted. Nobody else has these Sender-IDs under the keys that it named and under those that rekeys
-/// bring after it. Under others they may be somebody's: in a new epoch the key servers grant them again from the first,
-/// while keys of the epoch before may still be in use (RFC 9838 §2.5).
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::member) struct Senders {
-    /// One for each queue of the packet path.
-    pub(in crate::member) ids: Vec<SenderId>,
-    /// Bits of a Sender-ID in the IV; without them senders cannot be told apart.
-    pub(in crate::member) bits: Option<u8>,
-}
 
 impl TrafficKeys {
     /// Takes over what a registration granted for the keys it names. Those known already go on with it; what it does not

@@ -8,8 +8,8 @@ use super::{Group, Moment};
 use crate::outcome::{Outcome, Refused};
 use crate::state::command::{NewTrafficKey, Rekey, RekeyDatagrams, RekeyReason};
 use crate::state::key_tree::GroupTree;
-use crate::state::rekey_sa::SentRekey;
 use crate::state::sender_id::SenderIds;
+use crate::state::sent_rekeys::SentRekey;
 use crate::state::signing_key::Announcement;
 use crate::state::traffic_key::Associations;
 

@@ -1,8 +1,8 @@
 //! Crypto maps of a member as GroupMembers.
 
 use super::Plan;
+use super::bypass::{MOST_FLOWS, bypass};
 use super::name::{self, Names};
-use super::routers;
 use super::rules;
 use crate::import::cisco_ios::device::{CryptoMap, Device, Group, Interface};
 use crate::import::cisco_ios::note::{Notes, Weight};
@@ -12,7 +12,6 @@ use crate::import::yaml::Node;
 
 /// Most interfaces, and most flows of a list.
 const MOST_INTERFACES: usize = 8;
-pub(super) const MOST_FLOWS: usize = 64;
 
 /// The GroupMembers of a device: one for each group that a crypto map on an interface joins.
 pub(super) fn nodes(
@@ -123,7 +122,7 @@ fn member(
     let bypass = match beside_routers {
         Some(plan) => {
             let own = clear_rules(device, map.list.as_ref(), false, notes);
-            routers::bypass(plan, plans, Some(device), own, notes)
+            bypass(plan, plans, Some(device), own, notes)
         }
         None => flows(device, map.list.as_ref(), false, notes),
     };

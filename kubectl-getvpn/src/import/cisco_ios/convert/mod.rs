@@ -2,6 +2,7 @@
 
 mod access;
 mod association;
+mod bypass;
 mod group;
 mod member;
 mod name;

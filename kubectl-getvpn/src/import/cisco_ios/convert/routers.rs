@@ -1,6 +1,5 @@
 //! Groups that the routers themselves can join, by GDOI, and what must change on the routers.
 
-mod bypass;
 mod changes;
 mod commands;
 mod find;
@@ -15,7 +14,6 @@ use super::{Plan, member};
 use crate::import::cisco_ios::device::Device;
 use crate::import::cisco_ios::note::Notes;
 use crate::import::yaml::Node;
-pub(super) use bypass::bypass;
 pub use commands::Commands;
 pub(super) use split::Split;
 

@@ -7,7 +7,8 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::config::{CONFIG_DIRECTORY, FILE};
-use super::{ADMIN_PORT, COOPERATIVE_PORT, METRICS_PORT, stateful_set, volumes};
+use super::resources::resources;
+use super::{ADMIN_PORT, COOPERATIVE_PORT, METRICS_PORT, volumes};
 use crate::key_server::inputs::Inputs;
 
 /// Name of the container of a key server.
@@ -34,7 +35,7 @@ pub(super) fn build(inputs: &Inputs) -> Container {
             port("admin", "TCP", ADMIN_PORT),
             port("metrics", "TCP", METRICS_PORT),
         ]),
-        resources: Some(stateful_set::resources(&inputs.key_servers.resources)),
+        resources: Some(resources(&inputs.key_servers.resources)),
         security_context: Some(SecurityContext {
             allow_privilege_escalation: Some(false),
             read_only_root_filesystem: Some(true),

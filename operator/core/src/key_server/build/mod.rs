@@ -5,6 +5,7 @@ mod container;
 mod disruption_budget;
 mod meta;
 mod network_policy;
+mod resources;
 pub mod secrets;
 mod services;
 mod stateful_set;

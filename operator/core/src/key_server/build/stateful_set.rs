@@ -1,21 +1,19 @@
 //! The pods of the key servers and their volumes.
 
-use std::collections::BTreeMap;
-
-use crds::v1alpha1::{LogLevel, Resources, TopologySpread, WhenUnsatisfiable};
+use crds::v1alpha1::{LogLevel, TopologySpread, WhenUnsatisfiable};
 use k8s_openapi::api::apps::v1::{
     StatefulSet, StatefulSetPersistentVolumeClaimRetentionPolicy, StatefulSetSpec,
     StatefulSetUpdateStrategy,
 };
 use k8s_openapi::api::core::v1::{
     LocalObjectReference, PersistentVolumeClaim, PersistentVolumeClaimSpec, PodSecurityContext,
-    PodSpec, PodTemplateSpec, ResourceRequirements, SeccompProfile, Sysctl, Toleration,
-    TopologySpreadConstraint, VolumeResourceRequirements,
+    PodSpec, PodTemplateSpec, SeccompProfile, Sysctl, Toleration, TopologySpreadConstraint,
+    VolumeResourceRequirements,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
+use super::resources::quantities;
 use super::{container, meta, volumes, word};
 use crate::fingerprint;
 use crate::key_server::inputs::{Certificate, Inputs};
@@ -228,24 +226,4 @@ fn claim(inputs: &Inputs) -> PersistentVolumeClaim {
         }),
         status: None,
     }
-}
-
-/// What the group says; else a small request, so that the scheduler knows something is there.
-pub(super) fn resources(wanted: &Resources) -> ResourceRequirements {
-    let small = from_pairs(&[("cpu", "50m"), ("memory", "64Mi")]);
-    let requests = if wanted.is_empty() {
-        &small
-    } else {
-        &wanted.requests
-    };
-    ResourceRequirements {
-        requests: quantities(requests),
-        limits: quantities(&wanted.limits),
-        claims: None,
-    }
-}
-
-fn quantities(stated: &BTreeMap<String, String>) -> Option<BTreeMap<String, Quantity>> {
-    let quantity = |(name, value): (&String, &String)| (name.clone(), Quantity(value.clone()));
-    (!stated.is_empty()).then(|| stated.iter().map(quantity).collect())
 }

@@ -4,6 +4,7 @@ use ipnet::IpNet;
 
 use super::Addresses;
 use super::find::Found;
+use crate::import::cisco_ios::convert::bypass::bypass;
 use crate::import::cisco_ios::convert::name::Names;
 use crate::import::cisco_ios::convert::rules::{self, GroupRule};
 use crate::import::cisco_ios::convert::{Plan, access, association, group, timing};
@@ -171,7 +172,7 @@ pub(super) fn gateways(
     names: &mut Names,
     notes: &mut Notes,
 ) -> Node {
-    let bypass = super::bypass(plan, plans, None, Vec::new(), notes);
+    let bypass = bypass(plan, plans, None, Vec::new(), notes);
     let spec = Node::fields()
         .with("groupRef", Node::named(plan.name.as_str()))
         .with_some("bypass", bypass);

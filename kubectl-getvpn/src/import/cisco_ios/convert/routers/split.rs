@@ -25,7 +25,7 @@ pub(in crate::import::cisco_ios::convert) struct Split {
     /// Rules with one port or all at each end, each with the place of its `sa ipsec` in the configuration.
     pub(super) permits: Vec<(usize, Rule)>,
     /// What the old lists leave unencrypted of those.
-    pub(super) exemptions: Vec<Rule>,
+    pub(crate) exemptions: Vec<Rule>,
     /// GDOI with the new key servers, where it would be encrypted otherwise.
     pub(super) registrations: Vec<Rule>,
 }
@@ -66,7 +66,7 @@ impl Split {
     }
 
     /// Whether some packet of `rule` may be one that is encrypted.
-    pub(super) fn may_encrypt(&self, rule: &Rule) -> bool {
+    pub(crate) fn may_encrypt(&self, rule: &Rule) -> bool {
         self.permits.iter().any(|(_, permit)| permit.overlaps(rule))
             && !self.exemptions.iter().any(|it| it.covers(rule))
     }

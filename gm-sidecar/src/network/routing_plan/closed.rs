@@ -9,7 +9,7 @@ use gm_core::member::traffic_plan::TrafficPlan;
 use gm_core::spd::{AddressRange, Selector};
 use ipnet::IpNet;
 
-use super::routing_plan::{
+use super::{
     Host, MAIN_TABLE, Names, Route, RouteKind, RoutingPlan, Rule, entry_rules, everything, sources,
 };
 
@@ -19,7 +19,7 @@ const MULTICAST: &str = "224.0.0.0/4";
 
 impl RoutingPlan {
     /// The same plan, with a last resort for each route that leads into the device.
-    pub(super) fn refusing_without_device(mut self) -> Self {
+    pub(in crate::network) fn refusing_without_device(mut self) -> Self {
         let refused = |route: &Route| {
             (route.kind == RouteKind::Tunnel).then(|| Route {
                 kind: RouteKind::Refused,

@@ -1,16 +1,17 @@
 //! What gateways and VMs beside the routers leave unencrypted.
 
 use crate::import::cisco_ios::convert::Plan;
-use crate::import::cisco_ios::convert::member::MOST_FLOWS;
 use crate::import::cisco_ios::convert::rules;
 use crate::import::cisco_ios::device::Device;
 use crate::import::cisco_ios::note::{Notes, Weight};
 use crate::import::cisco_ios::rule::Rule;
 use crate::import::yaml::Node;
 
+pub(super) const MOST_FLOWS: usize = 64;
+
 /// `bypass` of a member of `plan`: the flows of its `own` list, then the exemptions of the group, as a router has them. It comes
 /// before all groups of the `member`, so it may hold nothing that another one encrypts.
-pub(in crate::import::cisco_ios::convert) fn bypass(
+pub(super) fn bypass(
     plan: &Plan<'_>,
     plans: &[Plan<'_>],
     member: Option<&Device>,

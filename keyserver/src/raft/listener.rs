@@ -14,10 +14,10 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use zeroize::Zeroizing;
 
-use super::connection::prepare;
-use super::frame::{self, ANYONE, Body, Frame};
-use super::persistent_connection::{PATIENCE, changed};
-use super::server::Service;
+use super::rpc_server::Service;
+use super::transport::connection::prepare;
+use super::transport::frame::{self, ANYONE, Body, Frame};
+use super::transport::persistent_connection::{PATIENCE, changed};
 use crate::raft::state_machine::Application;
 use crate::{certificates, messages};
 
@@ -57,7 +57,7 @@ impl Drop for Guest {
 
 /// Accepts connections of authenticated peers until the task is dropped. None is used for longer than `lifetime`, nor
 /// than the certificate its peer proved itself with.
-pub async fn serve<A: Application>(
+pub(super) async fn serve<A: Application>(
     listener: TcpListener,
     tls: watch::Receiver<Arc<ServerConfig>>,
     service: Arc<Service<A>>,

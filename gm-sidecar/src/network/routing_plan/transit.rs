@@ -5,7 +5,7 @@ use gm_core::ip::protocol::{ESP, UDP};
 use gm_core::member::traffic_plan::TrafficPlan;
 use ipnet::IpNet;
 
-use super::routing_plan::{Host, MAIN_TABLE, Names, Route, RouteKind, RoutingPlan, Rule};
+use super::{Host, MAIN_TABLE, Names, Route, RouteKind, RoutingPlan, Rule};
 
 /// UDP port of ESP in UDP (RFC 3948 §2.1).
 pub(super) const ESP_IN_UDP_PORT: u16 = 4500;

@@ -13,10 +13,10 @@ use runtime::tell;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use super::frame::{
+use super::transport::Heard;
+use super::transport::frame::{
     ANYONE, Answer, Body, Frame, Hello, Introduction, Refusal, Request, SnapshotChunk,
 };
-use super::pre_vote_log::Heard;
 use crate::messages;
 use crate::raft::Links;
 use crate::raft::foreign_peers::ForeignPeer;
@@ -26,7 +26,7 @@ use crate::raft_types::{Incarnation, NodeId, Snapshot, SnapshotOctets, Types, re
 const LONGEST_SNAPSHOT: usize = 1 << 30;
 
 /// What incoming requests are handled with.
-pub struct Service<A: Application> {
+pub(super) struct Service<A: Application> {
     pub(super) links: Links<A>,
     /// When the leader was last heard.
     heard: watch::Sender<Option<Heard>>,

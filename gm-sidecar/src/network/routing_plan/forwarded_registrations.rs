@@ -8,8 +8,8 @@ use gm_core::ip::protocol::UDP;
 use gm_core::member::flow::ANY_PORT;
 use gm_core::member::traffic_plan::{Origin, TrafficPlan, Treatment};
 
-use super::routing_plan::{Host, MAIN_TABLE, Names, Rule};
 use super::transit::ESP_IN_UDP_PORT;
+use super::{Host, MAIN_TABLE, Names, Rule};
 
 /// Rules that come before those by which packets in transit are taken in.
 pub(super) fn rules(plan: &TrafficPlan, names: &Names, host: &Host) -> Vec<Rule> {

@@ -1,0 +1,24 @@
+//! Outer IP header fields of a received ESP packet.
+
+use std::net::IpAddr;
+
+use crate::esp::Encapsulation;
+use crate::ip::Family;
+
+/// What is known of a packet from its outer headers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Outer {
+    pub source: IpAddr,
+    pub destination: IpAddr,
+    pub traffic_class: u8,
+    pub encapsulation: Encapsulation,
+}
+
+impl Outer {
+    pub(super) fn family(&self) -> Family {
+        match self.destination {
+            IpAddr::V4(_) => Family::V4,
+            IpAddr::V6(_) => Family::V6,
+        }
+    }
+}

@@ -1,0 +1,29 @@
+//! Resource requests and limits of key server pods.
+
+use std::collections::BTreeMap;
+
+use crds::v1alpha1::Resources;
+use k8s_openapi::api::core::v1::ResourceRequirements;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+
+use crate::labels::from_pairs;
+
+/// What the group says; else a small request, so that the scheduler knows something is there.
+pub(super) fn resources(wanted: &Resources) -> ResourceRequirements {
+    let small = from_pairs(&[("cpu", "50m"), ("memory", "64Mi")]);
+    let requests = if wanted.is_empty() {
+        &small
+    } else {
+        &wanted.requests
+    };
+    ResourceRequirements {
+        requests: quantities(requests),
+        limits: quantities(&wanted.limits),
+        claims: None,
+    }
+}
+
+pub(super) fn quantities(stated: &BTreeMap<String, String>) -> Option<BTreeMap<String, Quantity>> {
+    let quantity = |(name, value): (&String, &String)| (name.clone(), Quantity(value.clone()));
+    (!stated.is_empty()).then(|| stated.iter().map(quantity).collect())
+}
