@@ -6,7 +6,6 @@ mod package;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use e2e_cluster::files::{self, read};
@@ -48,7 +47,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<()> {
     // Everything that can be missing is looked for before anything long is done.
     let architectures = possible(&arguments.architectures)?;
     let helm = manifests::helm()?;
-    for program in ["dpkg-deb", "readelf", "gzip"] {
+    for program in ["dpkg-deb", "readelf"] {
         if find(program).is_none() {
             bail!("{program} is not installed: run this on Debian, after `xtask/setup`");
         }
@@ -208,7 +207,11 @@ fn finish(directory: &Path) -> Result<()> {
 
 /// Lines for `sha256sum --check`.
 fn sums(directory: &Path, names: &[String]) -> Result<String> {
-    let mut sums = Command::new("sha256sum");
-    sums.current_dir(directory).arg("--").args(names);
-    Ok(processes::run(&mut sums)?)
+    names
+        .iter()
+        .map(|name| {
+            let digest = files::digest(&files::read(&directory.join(name))?);
+            Ok(format!("{digest}  {name}\n"))
+        })
+        .collect()
 }

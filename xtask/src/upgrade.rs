@@ -117,12 +117,9 @@ impl Release<'_> {
             format!("this clone lacks the commit {commit}: run `git fetch --unshallow`")
         })?;
         // With the commit's times, cargo could take another release's build for this one's.
-        processes::run(
-            Command::new("tar")
-                .args(["--extract", "--touch", "--file"])
-                .arg(&archive)
-                .current_dir(&sources),
-        )?;
+        let mut reader = tar::Archive::new(fs::File::open(&archive)?);
+        reader.set_preserve_mtime(false);
+        reader.unpack(&sources)?;
         fs::remove_file(archive)?;
 
         // The releases share a target directory, because most of their dependencies are the same.

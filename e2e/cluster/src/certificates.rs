@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use base64::prelude::{BASE64_STANDARD, Engine};
 
 use crate::files;
 use crate::network::{API_SERVICE, CONTROL, Node};
@@ -108,7 +109,8 @@ fn request(keys: &Path, file: &str, subject: &str) -> Command {
 /// A kubeconfig in JSON, which is YAML too, that holds everything it needs.
 fn kubeconfig(place: &Place, user: &str, server: &str, file: &Path) -> Result<()> {
     let name = place.name();
-    let data = |file: &str| files::read(&place.keys().join(file)).map(|text| base64(&text));
+    let data =
+        |file: &str| files::read(&place.keys().join(file)).map(|text| BASE64_STANDARD.encode(text));
     let config = serde_json::json!({
         "apiVersion": "v1",
         "kind": "Config",
@@ -137,44 +139,4 @@ fn write_secret(file: &Path, text: &[u8]) -> Result<()> {
         .open(file)
         .and_then(|mut open| open.write_all(text))
         .with_context(|| format!("cannot write {}", file.display()))
-}
-
-/// Base64 with padding (RFC 4648 section 4).
-fn base64(octets: &[u8]) -> String {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::with_capacity(octets.len().div_ceil(3) * 4);
-    for chunk in octets.chunks(3) {
-        let mut group = [0u8; 4];
-        for (place, octet) in group.iter_mut().skip(1).zip(chunk) {
-            *place = *octet;
-        }
-        let bits = u32::from_be_bytes(group);
-        for index in 0..4 {
-            let letter = (bits >> (18 - 6 * index)) & 0x3f;
-            text.push(if index <= chunk.len() {
-                char::from(ALPHABET[letter as usize])
-            } else {
-                '='
-            });
-        }
-    }
-    text
-}
-
-#[cfg(test)]
-mod self_tests {
-    use super::*;
-
-    #[test]
-    fn base64_gives_the_values_of_rfc_4648() {
-        for (octets, text) in [
-            ("", ""),
-            ("f", "Zg=="),
-            ("fo", "Zm8="),
-            ("foo", "Zm9v"),
-            ("foobar", "Zm9vYmFy"),
-        ] {
-            assert_eq!(base64(octets.as_bytes()), text);
-        }
-    }
 }

@@ -48,7 +48,7 @@ pub(crate) fn cannot(verb: &str, path: &Path) -> String {
 }
 
 /// SHA-256, in hexadecimal digits.
-pub(crate) fn digest(content: &[u8]) -> String {
+pub fn digest(content: &[u8]) -> String {
     let octets = Sha256::digest(content);
     octets.iter().map(|octet| format!("{octet:02x}")).collect()
 }

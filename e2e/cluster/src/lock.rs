@@ -1,13 +1,11 @@
 //! One at a time: a lock on a file, released when it is dropped or its process ends.
 
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use nix::errno::Errno;
-use nix::fcntl::{Flock, FlockArg};
 
-pub(crate) struct Lock(#[expect(dead_code, reason = "held, not read")] Flock<File>);
+pub(crate) struct Lock(#[expect(dead_code, reason = "held, not read")] File);
 
 impl Lock {
     /// One command at a time works in the state directory of a cluster.
@@ -21,17 +19,15 @@ impl Lock {
     pub(crate) fn acquire(file: &Path, waiting: impl FnOnce()) -> Result<Self> {
         let context = || format!("cannot lock {}", file.display());
         let open = File::create(file).with_context(context)?;
-        match Flock::lock(open, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => Ok(Self(lock)),
-            Err((open, Errno::EWOULDBLOCK)) => {
+        match open.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => {
                 waiting();
-                Flock::lock(open, FlockArg::LockExclusive)
-                    .map(Self)
-                    .map_err(|(_, error)| error)
-                    .with_context(context)
+                open.lock().with_context(context)?;
             }
-            Err((_, error)) => Err(error).with_context(context),
+            Err(TryLockError::Error(error)) => return Err(error).with_context(context),
         }
+        Ok(Self(open))
     }
 }
 

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
-use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
+use flate2::Compression;
+use flate2::write::GzEncoder;
 use tar::EntryType;
 
 /// What lies at a path.
@@ -70,26 +71,15 @@ pub fn pack(tree: &Tree) -> Result<Vec<u8>> {
 
 /// The content as `gzip` compresses it, without a time.
 pub fn compressed(content: &[u8]) -> Result<Vec<u8>> {
-    let mut gzip = Command::new("gzip")
-        .args(["--no-name", "--best", "--stdout"])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .context("cannot start gzip")?;
-    let mut input = gzip.stdin.take().context("gzip has an input")?;
-    let output = std::thread::scope(|scope| {
-        // It writes before it has read everything.
-        scope.spawn(move || input.write_all(content));
-        gzip.wait_with_output()
-    })?;
-    if !output.status.success() {
-        bail!("gzip failed: {}", output.status);
-    }
-    Ok(output.stdout)
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+    encoder.write_all(content)?;
+    Ok(encoder.finish()?)
 }
 
 #[cfg(test)]
 mod self_tests {
+    use std::process::Command;
+
     use super::*;
 
     #[test]

@@ -37,30 +37,23 @@ pub struct ClusterArguments {
 /// A time as kubectl takes it: seconds, or numbers with units such as `1m30s`. None at all stands for no limit.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     const NO_LIMIT: Duration = Duration::from_secs(365 * 86_400);
-    let wrong =
-        || "must be a number of seconds, or a time such as 500ms, 10s, 1m30s or 2h".to_owned();
-    let mut seconds = 0.0;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let end = rest.find(|it: char| !it.is_ascii_digit() && it != '.');
-        let (number, after) = rest.split_at(end.unwrap_or(rest.len()));
-        let end = after.find(|it: char| it.is_ascii_digit());
-        let (unit, after) = after.split_at(end.unwrap_or(after.len()));
-        let one = match unit {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 0.001,
-            "" if number == text => 1.0,
-            _ => return Err(wrong()),
-        };
-        seconds += number.parse::<f64>().map_err(|_| wrong())? * one;
-        rest = after;
-    }
-    match Duration::try_from_secs_f64(seconds) {
-        Ok(_) if text.is_empty() => Err(wrong()),
-        Ok(time) if time.is_zero() => Ok(NO_LIMIT),
-        Ok(time) => Ok(time.min(NO_LIMIT)),
-        Err(_) => Err(wrong()),
+    // kube's parser panics on negative parts and on overflow.
+    let in_range = text.len() <= 64
+        && !text.contains('-')
+        && text
+            .split(|c: char| !c.is_ascii_digit())
+            .all(|digits| digits.len() <= 12);
+    let unit = if text.contains(char::is_alphabetic) {
+        ""
+    } else {
+        "s"
+    };
+    let parsed = in_range.then(|| format!("{text}{unit}").parse::<kube::core::Duration>());
+    match parsed.and_then(Result::ok).map(Duration::from) {
+        Some(Duration::ZERO) => Ok(NO_LIMIT),
+        Some(duration) => Ok(duration.min(NO_LIMIT)),
+        None => Err(
+            "must be a number of seconds, or a duration such as 500ms, 10s, 1m30s or 2h".to_owned(),
+        ),
     }
 }

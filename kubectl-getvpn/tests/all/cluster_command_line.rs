@@ -133,7 +133,16 @@ fn an_api_server_that_does_not_answer_is_given_up_after_the_time_that_was_asked_
     let (code, _, errors) = run(&server, &["groups", "--request-timeout", "50ms"]);
     assert_eq!(code, 1);
     assert!(errors.contains("silent for 50ms"), "{errors}");
-    for wrong in ["soon", "", "5x", "1m30", "1.2.3s", "5 s"] {
+    for wrong in [
+        "soon",
+        "",
+        "5x",
+        "1m30",
+        "1.2.3s",
+        "5 s",
+        "1m-5s",
+        "99999999999999999999h",
+    ] {
         let (code, _, errors) = run(&server, &["groups", "--request-timeout", wrong]);
         assert_eq!(code, 2, "{wrong}: {errors}");
     }

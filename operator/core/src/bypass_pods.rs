@@ -2,14 +2,12 @@
 
 use std::net::IpAddr;
 
-use crds::v1alpha1::{
-    Cidr, Flow, GroupMember, LabelExpression, LabelOperator, LabelSelector, PodFlow,
-};
+use crds::v1alpha1::{Cidr, Flow, GroupMember, PodFlow};
 use ipnet::IpNet;
+use kube::core::SelectorExt;
 
 use crate::labels;
 pub use crate::labels::Labels;
-use crate::lists::join;
 
 /// Most networks that one flow becomes. Each is a rule in the pod's kernel.
 pub(crate) const MOST_NETWORKS: usize = 256;
@@ -29,7 +27,11 @@ pub fn questions<'a>(
     own: &str,
     namespaces: impl IntoIterator<Item = (&'a str, &'a Labels)>,
 ) -> Vec<Question> {
-    let selector = flow.pod_selector.as_ref().map(written).unwrap_or_default();
+    let selector = flow
+        .pod_selector
+        .as_ref()
+        .map(|selector| labels::selector(selector).to_string())
+        .unwrap_or_default();
     let question = |namespace: &str| Question {
         namespace: namespace.to_owned(),
         selector: selector.clone(),
@@ -38,42 +40,9 @@ pub fn questions<'a>(
         None => vec![question(own)],
         Some(wanted) => namespaces
             .into_iter()
-            .filter(|(_, labels)| fits(wanted, labels))
+            .filter(|(_, labels)| labels::selector(wanted).matches(labels))
             .map(|(name, _)| question(name))
             .collect(),
-    }
-}
-
-/// Whether something with these labels is chosen.
-pub(crate) fn fits(selector: &LabelSelector, labels: &Labels) -> bool {
-    labels::fit(labels, &selector.match_labels)
-        && selector.match_expressions.iter().all(|expression| {
-            let value = labels.get(&expression.key);
-            let named = value.is_some_and(|value| expression.values.contains(value));
-            match expression.operator {
-                LabelOperator::In => named,
-                LabelOperator::NotIn => !named,
-                LabelOperator::Exists => value.is_some(),
-                LabelOperator::DoesNotExist => value.is_none(),
-            }
-        })
-}
-
-/// The selector as the API server takes it in a request.
-fn written(selector: &LabelSelector) -> String {
-    let equal = selector.match_labels.iter();
-    let expressions = selector.match_expressions.iter().map(expression);
-    let equal = equal.map(|(label, value)| format!("{label}={value}"));
-    join(equal.chain(expressions), ",")
-}
-
-fn expression(expression: &LabelExpression) -> String {
-    let (key, values) = (&expression.key, expression.values.join(","));
-    match expression.operator {
-        LabelOperator::In => format!("{key} in ({values})"),
-        LabelOperator::NotIn => format!("{key} notin ({values})"),
-        LabelOperator::Exists => key.clone(),
-        LabelOperator::DoesNotExist => format!("!{key}"),
     }
 }
 

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
+use crds::v1alpha1::{LabelOperator, LabelSelector};
+use kube::core::{Expression, Selector};
+
 /// Label: the part a pod plays, [`KEY_SERVER`] or [`MEMBER`]. The operator watches pods that have it and no others.
 pub const ROLE: &str = "getvpn.dev/role";
 
@@ -158,4 +161,20 @@ pub(crate) fn from_pairs(pairs: &[(&str, &str)]) -> Labels {
     pairs
         .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
         .collect()
+}
+
+/// Converts a custom resource's label selector to kube's type, which matches and formats it.
+pub(crate) fn selector(spec: &LabelSelector) -> Selector {
+    let mut selector = Selector::from_iter(spec.match_labels.clone());
+    selector.extend(spec.match_expressions.iter().map(|expression| {
+        let key = expression.key.clone();
+        let values = expression.values.iter().cloned().collect();
+        match expression.operator {
+            LabelOperator::In => Expression::In(key, values),
+            LabelOperator::NotIn => Expression::NotIn(key, values),
+            LabelOperator::Exists => Expression::Exists(key),
+            LabelOperator::DoesNotExist => Expression::DoesNotExist(key),
+        }
+    }));
+    selector
 }

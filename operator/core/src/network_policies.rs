@@ -16,8 +16,9 @@ use k8s_openapi::api::networking::v1::{
     NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyIngressRule, NetworkPolicyPeer,
     NetworkPolicyPort, NetworkPolicySpec,
 };
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use kube::core::{Selector, SelectorExt};
 
 use crate::labels;
 use crate::lists::distinct;
@@ -133,22 +134,8 @@ fn selects(selector: Option<&LabelSelector>, own: &Labels) -> bool {
     let Some(selector) = selector else {
         return true;
     };
-    let fits = |expression: &LabelSelectorRequirement| {
-        let value = own.get(&expression.key);
-        let named =
-            value.is_some_and(|value| expression.values.iter().flatten().any(|it| it == value));
-        match expression.operator.as_str() {
-            "In" => named,
-            "NotIn" => !named,
-            "Exists" => value.is_some(),
-            "DoesNotExist" => value.is_none(),
-            // The API server has no other; one that comes later selects nothing here.
-            _ => false,
-        }
-    };
-    let equal = selector.match_labels.as_ref();
-    equal.is_none_or(|wanted| labels::fit(own, wanted))
-        && selector.match_expressions.iter().flatten().all(fits)
+    // A selector with an unknown operator matches nothing.
+    Selector::try_from(selector.clone()).is_ok_and(|selector| selector.matches(own))
 }
 
 /// What the rules of one policy are read with.

@@ -10,8 +10,8 @@ use crds::v1alpha1::{
     LabelSelector, MemberPlacement, NamespacesFrom, SecurityAssociation,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kube::core::SelectorExt;
 
-use crate::bypass_pods::fits;
 use crate::labels::Labels;
 use crate::rejection::{Reason, Refuse as _, Rejection};
 
@@ -100,7 +100,9 @@ fn allowed(group: &GetVpnGroup) -> Option<&AllowedNamespaces> {
 
 /// Returns whether pods of `namespace`, which has these labels, may join the group.
 pub fn allows(group: &GetVpnGroup, namespace: &str, labels: &Labels) -> bool {
-    allows_if(group, namespace, |selector| fits(selector, labels))
+    allows_if(group, namespace, |selector| {
+        crate::labels::selector(selector).matches(labels)
+    })
 }
 
 /// Like [`allows`], for files, which do not have the labels of namespaces: every selector matches.

@@ -17,6 +17,7 @@ pub mod seldom;
 pub mod shutdown;
 pub mod standstill;
 pub mod traces;
+pub mod unix_http;
 pub mod vm_generation;
 pub mod watched;
 

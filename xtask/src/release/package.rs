@@ -41,15 +41,11 @@ impl Recipe {
         let (name, architecture) = (self.name, build.system.architecture.name());
         let tree = self.tree(build)?;
         let place = tempfile::tempdir()?;
-        let (archive, unpacked) = (place.path().join("all.tar"), place.path().join("all"));
-        std::fs::write(&archive, pack(&tree)?)?;
-        std::fs::create_dir(&unpacked)?;
-        run(Command::new("tar")
-            .args(["--extract", "--preserve-permissions", "--no-same-owner"])
-            .arg("--directory")
-            .arg(&unpacked)
-            .arg("--file")
-            .arg(&archive))?;
+        let unpacked = place.path().join("all");
+        let packed = pack(&tree)?;
+        let mut archive = tar::Archive::new(packed.as_slice());
+        archive.set_preserve_permissions(true);
+        archive.unpack(&unpacked)?;
         run(Command::new("dpkg-deb")
             .args(["--build", "--root-owner-group"])
             // The same content gives the same package.
