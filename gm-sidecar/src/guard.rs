@@ -331,5 +331,4 @@ pub(crate) fn nft(arguments: &[&str], input: &str) -> Result<Output, GuardError>
 }
 
 #[cfg(test)]
-#[path = "guard/tests.rs"]
 mod tests;

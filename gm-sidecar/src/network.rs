@@ -379,5 +379,4 @@ impl Network {
 }
 
 #[cfg(test)]
-#[path = "network/kernel_tests.rs"]
 mod kernel_tests;

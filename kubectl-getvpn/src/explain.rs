@@ -223,5 +223,4 @@ fn without_rule(policies: &[&GroupPolicy], question: &Question) -> String {
 }
 
 #[cfg(test)]
-#[path = "explain/tests.rs"]
 mod tests;

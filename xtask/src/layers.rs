@@ -21,6 +21,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("runtime", &[]),
     ("e2e-cluster", &["processes"]),
     ("gdoi", &["gikev2"]),
+    ("test-support", &["gdoi", "gikev2"]),
     ("gm-core", &["crds", "gdoi", "gikev2"]),
     ("keyserver-core", &["crds", "gdoi", "gikev2"]),
     ("operator-core", &["crds"]),

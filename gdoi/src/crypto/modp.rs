@@ -71,19 +71,13 @@ pub(crate) fn known_power(base: Option<&[u8]>, exponent: &[u8]) -> Secret {
 
 #[cfg(test)]
 mod tests {
+    use test_support::constant_entropy;
+
     use super::*;
-
-    struct Zeros;
-
-    impl Entropy for Zeros {
-        fn fill(&mut self, out: &mut [u8]) {
-            out.fill(0);
-        }
-    }
 
     #[test]
     fn public_values_that_give_the_secret_away_are_refused() {
-        let private = PrivateValue::new(&mut Zeros);
+        let private = PrivateValue::new(&mut constant_entropy(0));
         let value = |number: &U2048| -> [u8; LENGTH] {
             number
                 .to_be_bytes()

@@ -167,17 +167,11 @@ mod tests {
     use gikev2::Secret;
     use gikev2::wire::RekeySpi;
 
+    // With constant entropy, every exchange would get the same message ID unless that is prevented.
+    use test_support::constant_entropy;
+
     use super::*;
     use crate::crypto::{CbcKey, HashAlgorithm};
-
-    /// Always the same, so that every exchange begins with the same ID unless that is prevented.
-    struct Ones;
-
-    impl Entropy for Ones {
-        fn fill(&mut self, out: &mut [u8]) {
-            out.fill(1);
-        }
-    }
 
     fn end() -> Phase1 {
         let protection = Protection {
@@ -191,13 +185,17 @@ mod tests {
 
     fn hear(end: &mut Phase1, datagram: &[u8]) -> Option<Said> {
         let header = Header::parse(datagram).expect("a header");
-        end.hear(&header, datagram, &mut Ones)
+        end.hear(&header, datagram, &mut constant_entropy(1))
     }
 
     #[test]
     fn a_question_is_answered_once_and_only_when_it_is_authentic() {
         let (mut one, mut other) = (end(), end());
-        let asked = one.notify(NotifyType::ARE_YOU_THERE, &[0, 0, 0, 7], &mut Ones);
+        let asked = one.notify(
+            NotifyType::ARE_YOU_THERE,
+            &[0, 0, 0, 7],
+            &mut constant_entropy(1),
+        );
         let asked = asked.expect("fits");
         for at in [20, 28, asked.len() - 1] {
             let mut forged = asked.clone();
@@ -216,7 +214,7 @@ mod tests {
     fn no_two_exchanges_have_the_same_id_whoever_begins_them() {
         let (mut one, mut other) = (end(), end());
         for _ in 0..3 {
-            let asked = one.notify(NotifyType::ARE_YOU_THERE, &[], &mut Ones);
+            let asked = one.notify(NotifyType::ARE_YOU_THERE, &[], &mut constant_entropy(1));
             let Some(Said::AreYouThere(answer)) = hear(&mut other, &asked.expect("fits")) else {
                 panic!("not answered")
             };
@@ -225,9 +223,9 @@ mod tests {
         // Three questions and three answers, behind main mode.
         assert_eq!(other.message_ids.len(), 7);
         while !other.is_used_up() {
-            other.begin(&mut Ones);
+            other.begin(&mut constant_entropy(1));
         }
-        let late = one.delete(&mut Ones).expect("fits");
+        let late = one.delete(&mut constant_entropy(1)).expect("fits");
         assert_eq!(hear(&mut other, &late), None);
     }
 }

@@ -9,8 +9,9 @@ use gdoi::push::receiver::{Received, Receiver};
 use gdoi::push::sender::{self, PushMessage};
 use gdoi::wire::{Delete, GroupPolicy, KeyDownload};
 use gikev2::wire::Spi;
+use test_support::SeededEntropy;
 
-use crate::support::{Pair, Seeded, group, member_config, server_config, shared_key};
+use crate::support::{Pair, group, member_config, server_config, shared_key};
 
 /// Ethernet frames around datagrams, in the format of tcpdump.
 fn capture<'a>(datagrams: impl Iterator<Item = &'a Vec<u8>>) -> Vec<u8> {
@@ -51,7 +52,7 @@ fn rekeys(pair: &mut Pair) -> Vec<Vec<u8>> {
             update,
         };
         let kek = group::kek(group::KEK);
-        let datagram = sender::build(&message, &kek, &key, &mut Seeded::new(7));
+        let datagram = sender::build(&message, &kek, &key, &mut SeededEntropy::new(7));
         let datagram = datagram.expect("a message");
         let received = receiver.handle(pair.now, &datagram);
         let Ok(Received::Accepted(accepted)) = received else {
@@ -74,7 +75,7 @@ fn everything_between_our_own_ends_agrees_with_an_independent_derivation() {
         let rekeys = rekeys(&mut pair);
         let registration = pair.wire.iter().map(|(_, datagram)| datagram);
         let capture = capture(registration.chain(&rekeys));
-        let mut private = pair.entropy.first.expect("a private value");
+        let mut private = pair.entropy.first_secret.expect("a private value");
         private[0] |= 0x80;
         let secrets = format!(
             "pre-shared key = {}\ninitiator cookie = {}\nprivate value = {}\n",

@@ -10,8 +10,8 @@ use gdoi::push::{Kek, PushError, acknowledgement, sender};
 use gdoi::wire::{Chain, End, GroupPolicy, KeyDownload, Payload, PayloadType, Payloads};
 use gikev2::Secret;
 use gikev2::wire::{Identification, RekeySpi};
+use test_support::SeededEntropy;
 
-use crate::support::Seeded;
 use crate::support::group::known;
 
 fn read<T>(payload_type: PayloadType, body: &[u8], parse: impl Fn(&Payload<'_>) -> T) -> T {
@@ -81,7 +81,7 @@ fn rekeys_are_read_acknowledged_and_built_to_the_octet_in_either_form() {
             deletes: &[],
             update: Some((&policy, &accepted.keys)),
         };
-        let datagram = sender::build(&message, &kek(), &key, &mut Seeded::new(1));
+        let datagram = sender::build(&message, &kek(), &key, &mut SeededEntropy::new(1));
         assert_eq!(datagram, Ok(known(name)), "{name}");
     }
 }

@@ -11,8 +11,8 @@ use gdoi::responder::{Config, Event, PreSharedKeys, Responder};
 use gdoi::wire::{ExchangeType, GroupPolicy, Header, KeyDownload};
 use gikev2::wire::{Identification, RekeySpi};
 use gikev2::{Secret, Transmit};
+use test_support::SeededEntropy;
 
-use crate::entropy::Seeded;
 use crate::network::{MULTICAST, Port};
 use crate::{GROUP, PRE_SHARED_KEY, group};
 
@@ -27,7 +27,7 @@ impl PreSharedKeys for OneKey {
 pub(crate) struct KeyServer {
     responder: Responder,
     port: Port,
-    entropy: Seeded,
+    entropy: SeededEntropy,
     signing_key: SigningKey,
     policy: GroupPolicy,
     /// Sender-IDs that each registration asked for.
@@ -49,7 +49,7 @@ impl KeyServer {
                 PRE_SHARED_KEY,
             ))))),
             port,
-            entropy: Seeded::new(1),
+            entropy: SeededEntropy::new(1),
             signing_key: group::signing_key(form.hash, form.encoding),
             policy,
             registered: Vec::new(),

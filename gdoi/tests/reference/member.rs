@@ -8,15 +8,15 @@ use gdoi::push::receiver::{Accepted, Received, Receiver};
 use gdoi::wire::{ExchangeType, Header};
 use gikev2::wire::Identification;
 use gikev2::{Secret, Transmit};
+use test_support::SeededEntropy;
 
-use crate::entropy::Seeded;
 use crate::network::{Port, SERVER};
 use crate::{GROUP, PRE_SHARED_KEY};
 
 pub(crate) struct Member {
     initiator: Initiator,
     port: Port,
-    entropy: Seeded,
+    entropy: SeededEntropy,
     pub(crate) registration: Option<Box<Registration>>,
     receiver: Option<Receiver>,
     pub(crate) rekeys: Vec<Accepted>,
@@ -24,7 +24,7 @@ pub(crate) struct Member {
 
 impl Member {
     pub(crate) fn new(port: Port) -> Self {
-        let mut entropy = Seeded::new(2);
+        let mut entropy = SeededEntropy::new(2);
         let secret = Secret::from_slice(PRE_SHARED_KEY);
         let config = Config::new(secret, Identification::group(GROUP));
         let (local, remote) = (port.address, SocketAddr::from((SERVER, 848)));

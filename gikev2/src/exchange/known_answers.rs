@@ -1,7 +1,8 @@
 //! The exchange half of the reference's known answers: AUTH with a pre-shared key and a whole protected message,
 //! computed by other software from fixed inputs.
 
-use crate::Entropy;
+use test_support::constant_entropy;
+
 use crate::Secret;
 use crate::crypto::key_exchange;
 use crate::wire::payload::Chain;
@@ -35,15 +36,6 @@ const GSA_AUTH_REQUEST: &str = "010203040506070811121314151617182e20270800000001
     8ac3e01c7dd0f421c72a0a6aefed11d3e07d854af54b4c931964062f0a203dd0\
     c594c01d502a20a112f1e0";
 
-/// The responder's private X25519 value of the reference.
-struct Twos;
-
-impl Entropy for Twos {
-    fn fill(&mut self, out: &mut [u8]) {
-        out.fill(0x22);
-    }
-}
-
 fn octets(text: &str) -> Vec<u8> {
     hex::decode(text).expect("hex")
 }
@@ -51,9 +43,13 @@ fn octets(text: &str) -> Vec<u8> {
 fn schedule(role: Role) -> KeySchedule {
     let initiator_public =
         octets("7b4e909bbe7ffe44c465a220037d608ee35897d31ef972f07f74892cb0f73f13");
-    let (_, shared) =
-        key_exchange::respond(KeyExchangeMethod::CURVE25519, &initiator_public, &mut Twos)
-            .expect("a valid public value");
+    // Every byte of the reference responder's private X25519 value is 0x22.
+    let (_, shared) = key_exchange::respond(
+        KeyExchangeMethod::CURVE25519,
+        &initiator_public,
+        &mut constant_entropy(0x22),
+    )
+    .expect("a valid public value");
     let suite = Suite {
         encryption: EncryptionId::AES_GCM_16,
         key_bits: Some(256),

@@ -143,23 +143,22 @@ impl Outstanding {
 
 #[cfg(test)]
 mod tests {
+    use test_support::constant_entropy;
+
     use super::*;
-
-    struct Fixed(u8);
-
-    impl Entropy for Fixed {
-        fn fill(&mut self, out: &mut [u8]) {
-            out.fill(self.0);
-        }
-    }
 
     #[test]
     fn waits_grow_stay_within_a_quarter_and_stop_at_the_maximum() {
         let policy = RetransmissionPolicy::default();
-        assert_eq!(policy.wait(0, &mut Fixed(0)), Duration::from_millis(375));
-        assert!(policy.wait(0, &mut Fixed(0xff)) <= Duration::from_millis(625));
-        assert!(policy.wait(2, &mut Fixed(0)) > policy.wait(1, &mut Fixed(0)));
-        assert!(policy.wait(1000, &mut Fixed(0xff)) <= Duration::from_secs(10));
+        assert_eq!(
+            policy.wait(0, &mut constant_entropy(0)),
+            Duration::from_millis(375)
+        );
+        assert!(policy.wait(0, &mut constant_entropy(0xff)) <= Duration::from_millis(625));
+        assert!(
+            policy.wait(2, &mut constant_entropy(0)) > policy.wait(1, &mut constant_entropy(0))
+        );
+        assert!(policy.wait(1000, &mut constant_entropy(0xff)) <= Duration::from_secs(10));
     }
 
     #[test]
@@ -168,7 +167,7 @@ mod tests {
             repetitions: 3,
             ..RetransmissionPolicy::default()
         };
-        let mut entropy = Fixed(1);
+        let mut entropy = constant_entropy(1);
         let mut outstanding = Outstanding::new(
             vec![vec![1]],
             &policy,

@@ -2,6 +2,7 @@
 //! cryptographic library, decoded and decrypted by tshark; the parts that plain IKEv2 shares ran against
 //! strongSwan). Every octet must come out the same here.
 
+use gikev2::Secret;
 use gikev2::crypto::aead::{AeadAlgorithm, AeadKey};
 use gikev2::crypto::digest::{sha1, sha256};
 use gikev2::crypto::key_exchange::PendingKeyExchange;
@@ -13,7 +14,7 @@ use gikev2::keys::ike_sa::{IkeSaKeys, KeySeed};
 use gikev2::rekey::sender::{self, KeyUpdate, RekeyMessage};
 use gikev2::wire::message::write_clear;
 use gikev2::wire::*;
-use gikev2::{Entropy, Secret};
+use test_support::constant_entropy;
 
 /// IKE_SA_INIT request.
 const INIT_REQUEST: &str = "\
@@ -66,15 +67,6 @@ const REKEY_WIRE: &str = "\
     a7afac242a8f977df4cb36df5cb879b4ee10f9b764f3a976949bc32a864472f2b28e9825fa4e09fcc87748079bb0c385e7c7\
     cbcc80299a";
 
-/// Gives the same octet for ever.
-struct Constant(u8);
-
-impl Entropy for Constant {
-    fn fill(&mut self, out: &mut [u8]) {
-        out.fill(self.0);
-    }
-}
-
 fn octets(text: &str) -> Vec<u8> {
     hex::decode(text).expect("hexadecimal")
 }
@@ -85,8 +77,8 @@ fn counting(first: u8, length: u8) -> Vec<u8> {
 
 fn shared_secret() -> (PendingKeyExchange, PendingKeyExchange, Secret) {
     let method = KeyExchangeMethod::CURVE25519;
-    let initiator = PendingKeyExchange::new(method, &mut Constant(0x11)).expect("X25519");
-    let responder = PendingKeyExchange::new(method, &mut Constant(0x22)).expect("X25519");
+    let initiator = PendingKeyExchange::new(method, &mut constant_entropy(0x11)).expect("X25519");
+    let responder = PendingKeyExchange::new(method, &mut constant_entropy(0x22)).expect("X25519");
     let shared = initiator
         .finish(responder.public_value())
         .expect("valid value");

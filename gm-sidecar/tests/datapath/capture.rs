@@ -7,8 +7,9 @@ use std::process::{Child, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use test_support::wait_until;
 
-use super::pair::{End, MARK, SPI_V4, SPI_V6, wait_until};
+use super::pair::{End, MARK, SPI_V4, SPI_V6};
 
 /// Sent unencrypted to everybody on the cable: what came before it has been captured when this has.
 const LAST: &[u8] = b"the last datagram of a capture";

@@ -15,7 +15,8 @@ use gm_core::data_plane::AntiReplay;
 use gm_core::esp::Encapsulation;
 use gm_core::esp::SenderId;
 use gm_core::offenders::Offence;
-use pair::{Manner, pair, wait_until};
+use pair::{Manner, pair};
+use test_support::wait_until;
 use traffic::{SECRET, datagrams, ping, ping_with_class, tcp};
 
 // GET VPN row 102

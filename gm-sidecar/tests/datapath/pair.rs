@@ -17,6 +17,7 @@ use gm_core::sad::Queues;
 use gm_core::spd::{Action, AddressRange, Rule, Selector};
 use gm_sidecar::datapath::{self, Config, Handle};
 use nix::sched::{CloneFlags, setns};
+use test_support::wait_until;
 
 /// How long anything here may take.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
@@ -272,15 +273,6 @@ fn within<T: Send>(namespace: &str, work: impl FnOnce() -> T + Send) -> T {
             .join()
             .expect("no panic inside")
     })
-}
-
-/// Waits for an event.
-pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LIMIT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "waited too long for {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 pub(crate) fn ip(line: &str) {

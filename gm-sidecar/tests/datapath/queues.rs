@@ -5,8 +5,9 @@ use std::net::UdpSocket;
 use gm_core::data_plane::AntiReplay;
 use gm_core::esp::Encapsulation;
 use gm_core::sad::Queues;
+use test_support::wait_until;
 
-use super::pair::{LIMIT, Manner, Pair, pair, wait_until};
+use super::pair::{LIMIT, Manner, Pair, pair};
 use super::traffic;
 
 const FLOWS: usize = 24;

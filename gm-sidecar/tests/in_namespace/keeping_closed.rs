@@ -1,7 +1,9 @@
 //! What is closed stays closed: when a start is in vain, when somebody removes the rules, and when the member is to be
 //! cleaned away while it runs.
 
-use super::namespace::{Member, Namespace, wait_until};
+use test_support::wait_until;
+
+use super::namespace::{Member, Namespace};
 use super::{CONFIG, drop_rules, scene, scene_with};
 
 /// Runs the member, which cannot start, and answers what it says.

@@ -1,6 +1,8 @@
 //! A member that is told from which of its interfaces it registers.
 
-use super::namespace::{Member, wait_until};
+use test_support::wait_until;
+
+use super::namespace::Member;
 use super::{CONFIG, scene};
 
 #[test]

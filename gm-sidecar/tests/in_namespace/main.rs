@@ -2,8 +2,6 @@
 //! and nothing left after clean-up. Needs root.
 
 mod check;
-#[path = "../../../runtime/tests/support/collector.rs"]
-mod collector;
 mod keeping_closed;
 mod local_interface;
 mod namespace;
@@ -13,7 +11,9 @@ mod traces;
 
 use std::time::Duration;
 
-use namespace::{Member, Namespace, wait_until};
+use test_support::wait_until;
+
+use namespace::{Member, Namespace};
 
 const CONFIG: &str = r#"
 name: NAME

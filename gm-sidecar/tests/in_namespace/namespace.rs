@@ -4,12 +4,12 @@ use std::fs::File;
 use std::net::{IpAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::time::{Duration, Instant};
 
 use nix::pty::openpty;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use test_support::wait_until;
 
 use super::LIMIT;
 
@@ -332,13 +332,4 @@ impl Drop for Running {
 fn ip(arguments: &[&str]) {
     let status = Command::new("ip").args(arguments).status().expect("ip");
     assert!(status.success(), "ip {}", arguments.join(" "));
-}
-
-/// Looks again and again until `done`, but not for ever.
-pub(crate) fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + LIMIT;
-    while !done() {
-        assert!(Instant::now() < deadline, "waited in vain for {what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }

@@ -5,8 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::process::{Command, Stdio};
 
 use gm_sidecar::ike::{IkeSockets, RekeyGroup};
+use test_support::wait_until;
 
-use super::namespace::{Namespace, Running, wait_until};
+use super::namespace::{Namespace, Running};
 use super::{LIMIT, scene};
 
 /// A multicast address, a key server, somebody else, and the fields in which tshark shows a report of its listeners: kind of

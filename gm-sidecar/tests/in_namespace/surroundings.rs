@@ -2,7 +2,8 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use super::namespace::wait_until;
+use test_support::wait_until;
+
 use super::{drop_rules, scene};
 
 #[test]

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::collector::{Collector, stated};
 use super::{CONFIG, scene_with};
+use test_support::collector::{Collector, stated};
 
 #[test]
 #[ignore = "needs root"]

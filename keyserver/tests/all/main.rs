@@ -20,6 +20,4 @@ mod storage_full;
 mod succession;
 mod traces;
 
-#[path = "../../../runtime/tests/support/collector.rs"]
-mod collector;
 mod support;

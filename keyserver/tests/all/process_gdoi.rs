@@ -1,8 +1,5 @@
 //! The real program and a member that speaks GDOI.
 
-#[path = "../../../gdoi/tests/all/support/pki.rs"]
-mod pki;
-
 use std::io::Write as _;
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -14,6 +11,7 @@ use gikev2::Secret;
 use gikev2::wire::Identification;
 use nix::sys::signal::Signal;
 use runtime::entropy;
+use test_support::gdoi::pki;
 use tokio::net::UdpSocket;
 
 use crate::support::cluster::PATIENCE;

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::collector::{Collector, failure, stated};
 use crate::support::cluster::{Authority, PATIENCE};
 use crate::support::member::Member;
 use crate::support::process::{Processes, serve_voice};
@@ -14,6 +13,7 @@ use runtime::tls::TlsFiles;
 use rustls::ServerConfig;
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use test_support::collector::{Collector, failure, stated};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -56,7 +56,7 @@ async fn registrations_and_rekeys_are_traced_with_their_parts_and_reasons() {
     );
     assert!(stated(&granted, "getvpn.remote").starts_with("127.0.0.1:"));
     assert_eq!(failure(&granted), "");
-    let names = |parts: Vec<&opentelemetry_proto::tonic::trace::v1::Span>| -> Vec<String> {
+    let names = |parts: Vec<&test_support::collector::Span>| -> Vec<String> {
         parts.iter().map(|part| part.name.clone()).collect()
     };
     assert_eq!(names(collector.parts(&granted)), ["commit"]);

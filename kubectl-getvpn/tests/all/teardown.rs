@@ -6,10 +6,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use test_support::wait_until;
 use testbed::address::NodeAddresses;
 use testbed::name::LabName;
 use testbed::network::{self, Attachment, Cut};
@@ -45,14 +46,6 @@ impl Drop for Lab {
     fn drop(&mut self) {
         // A failure here would hide the test's own.
         let _ = down::down(&self.0);
-    }
-}
-
-fn wait_until(what: &str, mut so: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !so() {
-        assert!(start.elapsed() < LIMIT, "waited for {what}");
-        std::thread::sleep(Duration::from_millis(10));
     }
 }
 

@@ -7,8 +7,9 @@ use gdoi::initiator::{self, Initiator};
 use gdoi::responder::{self, PreSharedKeys, RegistrationRequest, Responder};
 use gikev2::Secret;
 use gikev2::wire::Identification;
+use test_support::SeededEntropy;
 
-use crate::support::{Seeded, group, member_address, member_config, server_address, shared_key};
+use crate::support::{group, member_address, member_config, server_address, shared_key};
 
 const TRANSLATOR: [u8; 4] = [198, 51, 100, 77];
 const SERVICE: [u8; 4] = [203, 0, 113, 9];
@@ -33,7 +34,7 @@ fn translated(inside: SocketAddr) -> SocketAddr {
 
 /// The member after all has been said, and its request if it got keys.
 fn register(config: initiator::Config, way: &Way) -> (Initiator, Option<RegistrationRequest>) {
-    let (now, entropy) = (Instant::now(), &mut Seeded::new(3));
+    let (now, entropy) = (Instant::now(), &mut SeededEntropy::new(3));
     let mut server = Responder::new(responder::Config::new(Box::new(AnyAddress(shared_key()))));
     let remote = SocketAddr::new(way.server, 848);
     let mut member = Initiator::new(config, member_address(), remote, now, entropy);

@@ -9,11 +9,12 @@ use gdoi::push::receiver::{Accepted, Received, Receiver};
 use gdoi::push::sender::{self, PushMessage};
 use gdoi::wire::{Delete, GroupPolicy, KeyDownload, TekKeys};
 use gikev2::wire::{Identification, RekeySpi, Spi};
+use test_support::SeededEntropy;
 
 use crate::support::group::{
     self, KEK, TEK, kek, kek_keys, kek_policy, signing_key, tek_keys, tek_policy,
 };
-use crate::support::{Pair, Seeded, member_address, member_config, server_config};
+use crate::support::{Pair, member_address, member_config, server_config};
 
 const NEW_KEK: RekeySpi = RekeySpi([9; 16]);
 const NEW_TEK: Spi = Spi(0xabcd_0001);
@@ -34,7 +35,7 @@ fn usual() -> SigningKey {
 }
 
 fn build(spi: RekeySpi, message: &PushMessage<'_>) -> Vec<u8> {
-    sender::build(message, &kek(spi), &usual(), &mut Seeded::new(3)).expect("a message")
+    sender::build(message, &kek(spi), &usual(), &mut SeededEntropy::new(3)).expect("a message")
 }
 
 fn new_tek() -> (GroupPolicy, KeyDownload) {
@@ -205,7 +206,7 @@ fn signatures_are_accepted_in_the_hash_of_the_policy_and_by_its_key_only() {
             deletes: &deletes,
             update: None,
         };
-        sender::build(&message, &kek(KEK), key, &mut Seeded::new(4)).expect("a message")
+        sender::build(&message, &kek(KEK), key, &mut SeededEntropy::new(4)).expect("a message")
     };
     let sha1 = |encoding| signing_key(HashAlgorithm::Sha1, encoding);
     for encoding in [Encoding::DigestInfo, Encoding::BareHash] {
@@ -237,7 +238,7 @@ fn signatures_are_accepted_in_the_hash_of_the_policy_and_by_its_key_only() {
             update: None,
         };
         let (kek, key) = (kek(NEW_KEK), sha1(encoding));
-        let datagram = sender::build(&message, &kek, &key, &mut Seeded::new(5));
+        let datagram = sender::build(&message, &kek, &key, &mut SeededEntropy::new(5));
         accepted(member.handle(now, &datagram.expect("a message")));
     }
 }
@@ -329,7 +330,7 @@ fn keys_that_do_not_fit_are_never_sent() {
             deletes: &[],
             update: Some((&policy, &keys)),
         };
-        let built = sender::build(&message, &kek(KEK), &usual(), &mut Seeded::new(1));
+        let built = sender::build(&message, &kek(KEK), &usual(), &mut SeededEntropy::new(1));
         let error = built.expect_err(rule).to_string();
         assert!(error.contains(rule), "{error}");
     }

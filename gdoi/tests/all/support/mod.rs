@@ -1,9 +1,7 @@
 //! Both ends in one virtual world: a link that loses, repeats, delays and damages, a clock that jumps from event to event, and
 //! random octets from a seed. Nothing here sleeps.
 
-pub(crate) mod entropy;
-pub(crate) mod group;
-pub(crate) mod pki;
+pub(crate) use test_support::gdoi::{group, pki};
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,8 +12,7 @@ use gdoi::responder::{self, AnswerError, PreSharedKeys, RegistrationRequest, Res
 use gdoi::wire::{ENCRYPTED, GroupPolicy, KeyDownload};
 use gikev2::wire::Identification;
 use gikev2::{Secret, Transmit};
-
-pub(crate) use entropy::Seeded;
+use test_support::SeededEntropy;
 
 pub(crate) const GROUP: u32 = 1234;
 
@@ -70,7 +67,7 @@ struct Flight {
 /// One member and one key server. The owner of each accepts whatever comes, and gives out [`group`].
 pub(crate) struct Pair {
     pub(crate) now: Instant,
-    pub(crate) entropy: Seeded,
+    pub(crate) entropy: SeededEntropy,
     pub(crate) link: Link,
     pub(crate) member: Initiator,
     pub(crate) server: Responder,
@@ -102,7 +99,7 @@ impl Pair {
         seed: u64,
     ) -> Self {
         let now = Instant::now();
-        let mut entropy = Seeded::new(seed);
+        let mut entropy = SeededEntropy::new(seed);
         let (local, remote) = (member_address(), server_address());
         Self {
             now,

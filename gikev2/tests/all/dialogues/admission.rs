@@ -7,10 +7,11 @@ use gikev2::exchange::proposal::{IkeProposal, KeyExchangeChoice};
 use gikev2::initiator::{Event, Initiator};
 use gikev2::responder::{Admission, RejectReason};
 use gikev2::wire::{Message, Payload};
+use test_support::SeededEntropy;
 
 use crate::support::{
-    Pair, Seeded, UNIX_TIME, member_address, member_config, registration_parameters,
-    server_address, server_config,
+    Pair, UNIX_TIME, member_address, member_config, registration_parameters, server_address,
+    server_config,
 };
 
 /// Lets somebody begin a registration at `source` and never finish it.
@@ -20,7 +21,7 @@ fn occupy(pair: &mut Pair, source: u8) {
 
 /// As [`occupy`]: with a cookie, if one is demanded.
 fn begin(pair: &mut Pair, source: SocketAddr) {
-    let mut entropy = Seeded::new(100);
+    let mut entropy = SeededEntropy::new(100);
     let (address, server, now) = (member_address(), server_address(), pair.now);
     let mut other = Initiator::new(member_config(), address, server, now, &mut entropy);
     while let Some(sent) = other.poll_transmit() {

@@ -16,16 +16,17 @@ use gikev2::responder::{RekeyKey, RekeyKeyGrant};
 use gikev2::wire::{Delete, GroupSecurityAssociation, SaPolicy, Spi, WrappedKey};
 use gikev2::{Entropy, Secret};
 use proptest::prelude::*;
+use test_support::SeededEntropy;
 
 use crate::support::grants;
 use crate::support::group::{
     SECOND_REKEY_SPI, accepted, ed25519_private_key, new_data_sa, rekey_sa_keys,
 };
-use crate::support::{Decision, Pair, Seeded, member_config, server_config};
+use crate::support::{Decision, Pair, member_config, server_config};
 
 /// Registers a new member at `leaf` over a whole IKE SA.
 fn join(tree: &mut KeyTree, leaf: u32, signer: &PrivateKey) -> (Instant, Receiver) {
-    let mut entropy = Seeded::new(u64::from(leaf) + 1000);
+    let mut entropy = SeededEntropy::new(u64::from(leaf) + 1000);
     let change = tree.plan_join(leaf, &mut entropy).expect("a free leaf");
     tree.apply(&change).expect("a fresh plan");
     let keys = tree
@@ -105,7 +106,7 @@ fn evicted_member_cannot_open_the_next_generation_and_the_others_can() {
         .map(|leaf| (leaf, join(&mut tree, leaf, &signer)))
         .collect();
 
-    let mut entropy = Seeded::new(5);
+    let mut entropy = SeededEntropy::new(5);
     let evicted = [1, 300];
     let change = tree
         .plan_exclusion(&evicted, &mut entropy)
@@ -174,7 +175,7 @@ fn evicted_member_cannot_open_the_next_generation_and_the_others_can() {
 /// Everything an excluded member ever knew, used on everything that is sent afterwards.
 #[test]
 fn no_old_key_of_the_evicted_unwraps_anything() {
-    let mut entropy = Seeded::new(8);
+    let mut entropy = SeededEntropy::new(8);
     let mut tree = KeyTree::new();
     for leaf in 0..40 {
         let change = tree.plan_join(leaf, &mut entropy).expect("free");
@@ -208,7 +209,7 @@ fn no_old_key_of_the_evicted_unwraps_anything() {
 
 #[test]
 fn an_eviction_from_a_full_neighbourhood_costs_four_keys_a_level() {
-    let mut entropy = Seeded::new(9);
+    let mut entropy = SeededEntropy::new(9);
     let mut tree = KeyTree::new();
     for leaf in 0..64 {
         let change = tree.plan_join(leaf, &mut entropy).expect("free");
@@ -226,7 +227,7 @@ fn an_eviction_from_a_full_neighbourhood_costs_four_keys_a_level() {
 
 #[test]
 fn the_last_member_takes_its_branch_along_and_leaves_are_reused() {
-    let mut entropy = Seeded::new(10);
+    let mut entropy = SeededEntropy::new(10);
     let mut tree = KeyTree::new();
     for leaf in [0, 1, 5000] {
         let change = tree.plan_join(leaf, &mut entropy).expect("free");
@@ -248,7 +249,7 @@ fn the_last_member_takes_its_branch_along_and_leaves_are_reused() {
 
 #[test]
 fn impossible_wishes_are_refused_and_stale_plans_change_nothing() {
-    let mut entropy = Seeded::new(11);
+    let mut entropy = SeededEntropy::new(11);
     let mut tree = KeyTree::new();
     let first = tree.plan_join(3, &mut entropy).expect("free");
     let stale = tree.plan_join(4, &mut entropy).expect("free");
@@ -287,7 +288,7 @@ fn exported(tree: &KeyTree) -> Vec<TreeNode> {
 
 #[test]
 fn an_exported_tree_is_the_same_tree_and_broken_exports_are_refused() {
-    let mut entropy = Seeded::new(12);
+    let mut entropy = SeededEntropy::new(12);
     let mut tree = KeyTree::new();
     for leaf in [0, 9, 100] {
         let change = tree.plan_join(leaf, &mut entropy).expect("free");
@@ -334,7 +335,7 @@ struct Leaf {
 }
 
 impl Leaf {
-    fn join(tree: &mut KeyTree, leaf: u32, material: &Secret, entropy: &mut Seeded) -> Self {
+    fn join(tree: &mut KeyTree, leaf: u32, material: &Secret, entropy: &mut SeededEntropy) -> Self {
         let change = tree.plan_join(leaf, entropy).expect("free");
         tree.apply(&change).expect("fresh");
         let keys = tree.registration_keys(leaf, material).expect("keys");
@@ -363,7 +364,7 @@ proptest! {
     /// Any sequence of joins and evictions: at every step exactly those inside can follow.
     #[test]
     fn exactly_the_remaining_members_follow(seed in any::<u64>(), steps in prop::collection::vec((any::<bool>(), 0u32..80), 1..40)) {
-        let mut entropy = Seeded::new(seed);
+        let mut entropy = SeededEntropy::new(seed);
         let mut tree = KeyTree::new();
         let mut material = Secret::random(68, &mut entropy);
         let mut inside: BTreeMap<u32, Leaf> = BTreeMap::new();

@@ -10,9 +10,10 @@ use gikev2::responder::RejectReason;
 use gikev2::wire::message::write_clear;
 use gikev2::wire::{Message, Payload, Spi, VendorId};
 use proptest::prelude::*;
+use test_support::SeededEntropy;
 
 use crate::support::group::{WHOLE, ed25519_private_key, member, worked_example};
-use crate::support::{Pair, Seeded, member_address, member_config, server_config};
+use crate::support::{Pair, member_address, member_config, server_config};
 
 /// One change to a datagram.
 #[derive(Debug, Clone)]
@@ -120,7 +121,7 @@ proptest! {
         mutations in prop::collection::vec(mutation(), 1..6),
     ) {
         let mut pair = Pair::with_seed(member_config(), small_caps(), 42);
-        let mut chooser = Seeded::new(seed);
+        let mut chooser = SeededEntropy::new(seed);
         let elsewhere = SocketAddr::from(([203, 0, 113, 1], 848));
         for _ in 0..60 {
             pair.run_for(Duration::from_millis(1));
@@ -168,7 +169,7 @@ proptest! {
 #[test]
 fn a_storm_of_openings_stays_under_the_caps() {
     let mut pair = Pair::new(member_config(), small_caps());
-    let mut entropy = Seeded::new(3);
+    let mut entropy = SeededEntropy::new(3);
     pair.collect();
     let genuine = pair.wire[0].payload.clone();
     for _ in 0..2000 {

@@ -8,9 +8,10 @@ use std::net::SocketAddr;
 
 use gikev2::initiator::{Initiator, NatTraversal};
 use gikev2::wire::{Message, Notify, NotifyType, Payload};
+use test_support::SeededEntropy;
 
 use crate::support::{
-    Pair, Seeded, Sighting, member_address, member_config, server_address, server_config,
+    Pair, Sighting, member_address, member_config, server_address, server_config,
 };
 
 fn exchange(sighting: &Sighting) -> u8 {
@@ -40,7 +41,7 @@ fn clear_notify(sighting: &Sighting, notify_type: NotifyType) -> Option<Notify> 
 
 /// The first IKE_SA_INIT request of a member with this seed.
 fn opening_request(seed: u64) -> Vec<u8> {
-    let mut entropy = Seeded::new(seed);
+    let mut entropy = SeededEntropy::new(seed);
     let now = std::time::Instant::now();
     let mut member = Initiator::new(
         member_config(),

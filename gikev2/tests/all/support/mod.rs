@@ -9,47 +9,19 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use gikev2::crypto::digest::sha256;
 use gikev2::exchange::authentication::{Credentials, PreSharedKeys};
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::initiator::{self, Initiator, Purpose, RegistrationParameters};
 use gikev2::responder::{self, Grant, Refusal, RegistrationHandle, RegistrationRequest, Responder};
 use gikev2::wire::{IdType, Identification};
-use gikev2::{Entropy, Secret, Transmit};
+use gikev2::{Secret, Transmit};
+use test_support::SeededEntropy;
 
 /// 2026-07-01 00:00 UTC; the certificates of [`pki`] are valid around it.
 pub(crate) const UNIX_TIME: u64 = 1_782_864_000;
 
 /// The group everybody registers to.
 pub(crate) const GROUP: u32 = 1234;
-
-/// Random octets from a seed; the same seed gives the same world.
-pub(crate) struct Seeded {
-    seed: u64,
-    counter: u64,
-}
-
-impl Seeded {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self { seed, counter: 0 }
-    }
-
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        let mut octets = [0; 8];
-        self.fill(&mut octets);
-        u64::from_be_bytes(octets) % bound
-    }
-}
-
-impl Entropy for Seeded {
-    fn fill(&mut self, out: &mut [u8]) {
-        for chunk in out.chunks_mut(32) {
-            let block = sha256(&[&self.seed.to_be_bytes(), &self.counter.to_be_bytes()]);
-            self.counter += 1;
-            chunk.copy_from_slice(&block[..chunk.len()]);
-        }
-    }
-}
 
 /// How the link treats datagrams.
 #[derive(Clone)]
@@ -176,7 +148,7 @@ struct Flight {
 pub(crate) struct Pair {
     pub(crate) now: Instant,
     pub(crate) unix_time: u64,
-    pub(crate) entropy: Seeded,
+    pub(crate) entropy: SeededEntropy,
     pub(crate) link: Link,
     pub(crate) member: Initiator,
     pub(crate) server: Responder,
@@ -201,7 +173,7 @@ impl Pair {
         seed: u64,
     ) -> Self {
         let now = Instant::now();
-        let mut entropy = Seeded::new(seed);
+        let mut entropy = SeededEntropy::new(seed);
         let server = Responder::new(server, now, &mut entropy);
         let member = Initiator::new(
             member,

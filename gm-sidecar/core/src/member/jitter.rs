@@ -48,15 +48,9 @@ impl BackOff {
 
 #[cfg(test)]
 mod tests {
+    use test_support::constant_entropy;
+
     use super::*;
-
-    struct Fixed(u8);
-
-    impl Entropy for Fixed {
-        fn fill(&mut self, out: &mut [u8]) {
-            out.fill(self.0);
-        }
-    }
 
     #[test]
     fn waits_double_up_to_the_maximum_and_are_spread() {
@@ -64,7 +58,7 @@ mod tests {
         let mut high = low.clone();
         let waits = |back_off: &mut BackOff, fill| -> Vec<u128> {
             (0..4)
-                .map(|_| back_off.wait(&mut Fixed(fill)).as_millis())
+                .map(|_| back_off.wait(&mut constant_entropy(fill)).as_millis())
                 .collect()
         };
         assert_eq!(waits(&mut low, 0x00), [500, 1000, 1500, 1500]);
@@ -76,7 +70,7 @@ mod tests {
     #[test]
     fn a_delay_lies_between_zero_and_its_limit() {
         let limit = Duration::from_secs(10);
-        assert_eq!(up_to(limit, &mut Fixed(0)), Duration::ZERO);
-        assert_eq!(up_to(limit, &mut Fixed(0xff)), limit);
+        assert_eq!(up_to(limit, &mut constant_entropy(0)), Duration::ZERO);
+        assert_eq!(up_to(limit, &mut constant_entropy(0xff)), limit);
     }
 }

@@ -1,8 +1,5 @@
 //! Key servers that speak GDOI: the same membership, by another protocol.
 
-#[allow(dead_code, reason = "the tests of that crate use the rest")]
-#[path = "../../../../gdoi/tests/all/support/group.rs"]
-mod group;
 mod world;
 
 use crds::member_config::{FailureMode, KeyProtocol};
@@ -15,6 +12,7 @@ use gdoi::wire::{
 use gikev2::wire::{RekeySpi, Spi};
 use gm_core::esp::{self, SenderId};
 use gm_core::member::MemberEventKind;
+use test_support::gdoi::group;
 
 use self::group::{KEK, TEK, kek_policy, tek_policy};
 use self::world::{World, key_server, only};

@@ -3,6 +3,7 @@
 use crds::member_config::{FailureMode, MemberDirection};
 use std::sync::Arc;
 use std::time::Duration;
+use test_support::SeededEntropy;
 
 use gikev2::Secret;
 use gikev2::crypto::signature::PrivateKey;
@@ -42,7 +43,7 @@ fn reconfigure_with(
     allow_clear: Vec<Selector>,
 ) -> Reconfigured {
     let now = world.now;
-    let mut entropy = super::world::Seeded::new(99);
+    let mut entropy = test_support::SeededEntropy::new(99);
     world.member.reconfigure(
         groups,
         FailureMode::FailClosed,

@@ -4,8 +4,8 @@ use crds::member_config::{FailureMode, MemberDirection};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
+use test_support::SeededEntropy;
 
-use gikev2::crypto::digest::sha256;
 use gikev2::exchange::authentication::{Credentials, PreSharedKeys};
 use gikev2::exchange::identity::IdentityPattern;
 use gikev2::exchange::proposal::IkeProposal;
@@ -13,7 +13,7 @@ use gikev2::initiator::NatTraversal;
 use gikev2::rekey;
 use gikev2::responder::{self, Refusal, Responder};
 use gikev2::wire::{IdType, Identification, NotifyType, Proposal};
-use gikev2::{Entropy, Secret, Transmit};
+use gikev2::{Secret, Transmit};
 use gm_core::member::{
     GroupMember, GroupReport, GroupSettings, MemberEvent, MemberEventKind, Protocol, Timing,
 };
@@ -25,25 +25,6 @@ const MEMBER: &str = "m-1.member.getvpn";
 const KEY: &[u8] = b"a pre-shared key for the tests..";
 /// A datagram's way through the network.
 const DELAY: Duration = Duration::from_millis(5);
-
-/// Random octets from a counter.
-pub(crate) struct Seeded(u64);
-
-impl Seeded {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(seed)
-    }
-}
-
-impl Entropy for Seeded {
-    fn fill(&mut self, out: &mut [u8]) {
-        for chunk in out.chunks_mut(32) {
-            let block = sha256(&[&self.0.to_be_bytes()]);
-            self.0 += 1;
-            chunk.copy_from_slice(&block[..chunk.len()]);
-        }
-    }
-}
 
 struct OneKey {
     identity: Identification,
@@ -78,7 +59,7 @@ pub(crate) struct World {
     pub(crate) start: Instant,
     /// The member's wall clock, in seconds of UNIX time.
     pub(crate) wall_clock: u64,
-    pub(crate) entropy: Seeded,
+    pub(crate) entropy: SeededEntropy,
     pub(crate) member: GroupMember,
     pub(crate) servers: Vec<Server>,
     pub(crate) groups: Vec<Group>,
@@ -153,7 +134,7 @@ impl World {
     /// A member with these settings.
     pub(crate) fn with(settings: Vec<GroupSettings>, servers: u8) -> Self {
         let now = Instant::now();
-        let mut entropy = Seeded(1);
+        let mut entropy = SeededEntropy::new(1);
         let groups = settings
             .iter()
             .map(|settings| {

@@ -1,13 +1,11 @@
 //! Routers that prove themselves by certificate.
 
-#[path = "../../../../gdoi/tests/all/support/pki.rs"]
-mod pki;
-
 use std::time::Duration;
 
 use crds::identity::{IdentityKind, IdentityPattern};
 use crds::policy::GroupPolicy;
 use keyserver_core::audit::RefusalCause;
+use test_support::gdoi::pki;
 
 use crate::gdoi::{evict, policy};
 use crate::world::{GROUP, Router, World, multicast, server_address};

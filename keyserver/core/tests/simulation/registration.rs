@@ -13,6 +13,7 @@ use keyserver_core::outcome::{Outcome, Refused};
 use keyserver_core::secret::SecretBytes;
 use keyserver_core::server::AdminRequest;
 use keyserver_core::state::command::{Action, Command, CommandKey, Register};
+use test_support::SeededEntropy;
 
 use crate::world::{GROUP, GROUP_ID, Member, World, multicast, policy};
 
@@ -227,7 +228,7 @@ fn who_leaves_is_removed_from_that_group_and_no_other() {
     let count = |world: &mut World, group| world.primary().members(group).expect("a group").len();
     assert_eq!((count(&mut world, GROUP), count(&mut world, OTHER)), (2, 1));
     let now = world.now;
-    let mut entropy = crate::world::Seeded::new(99);
+    let mut entropy = test_support::SeededEntropy::new(99);
     let initiator = world.member(1).initiator.as_mut().expect("an IKE SA");
     let group = Identification::group(crate::world::GROUP_ID);
     assert!(initiator.leave(now, &group, false, &mut entropy));
@@ -243,7 +244,7 @@ fn who_cannot_use_the_policy_is_removed_and_the_audit_trail_says_why() {
         let mut world = World::new(1, 14);
         world.put_policy(&policy()).expect("accepted");
         world.join(2);
-        let (now, mut entropy) = (world.now, crate::world::Seeded::new(99));
+        let (now, mut entropy) = (world.now, test_support::SeededEntropy::new(99));
         let initiator = world.member(1).initiator.as_mut().expect("an IKE SA");
         let group = Identification::group(crate::world::GROUP_ID);
         assert!(initiator.leave(now, &group, policy_unusable, &mut entropy));

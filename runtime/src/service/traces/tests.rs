@@ -1,11 +1,9 @@
-#[path = "../../../tests/support/collector.rs"]
-mod support;
-
 use std::io::ErrorKind;
 use std::net::TcpListener;
 
-use opentelemetry_proto::tonic::trace::v1::Span as Received;
 use support::{failure, stated};
+use test_support::collector as support;
+use test_support::collector::Span as Received;
 
 use super::*;
 

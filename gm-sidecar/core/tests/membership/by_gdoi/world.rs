@@ -15,9 +15,10 @@ use gm_core::member::traffic_plan::Treatment;
 use gm_core::member::{
     GdoiNames, GroupMember, GroupReport, GroupSettings, MemberEventKind, Protocol,
 };
+use test_support::SeededEntropy;
 
 use super::group;
-use crate::world::{Seeded, member_address, server_address, settings};
+use crate::world::{member_address, server_address, settings};
 
 const KEY: &[u8] = b"a pre-shared key for the tests..";
 
@@ -36,7 +37,7 @@ pub(super) fn key_server(key: &[u8]) -> Option<Responder> {
 
 pub(super) struct World {
     pub(super) now: Instant,
-    entropy: Seeded,
+    entropy: SeededEntropy,
     pub(super) member: GroupMember,
     /// `None` is one that is down.
     pub(super) servers: Vec<Option<Responder>>,
@@ -81,7 +82,7 @@ impl World {
         };
         Self {
             now,
-            entropy: Seeded::new(1),
+            entropy: SeededEntropy::new(1),
             member: GroupMember::new(vec![settings], mode, Vec::new(), now),
             servers: vec![key_server(KEY), key_server(KEY)],
             policy: group::policy(),

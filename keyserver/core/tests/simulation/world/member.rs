@@ -15,8 +15,9 @@ use gikev2::wire::{
     Spi,
 };
 use gikev2::{Secret, Transmit};
+use test_support::SeededEntropy;
 
-use super::{GROUP_ID, Seeded, UNIX_MS, shared_key};
+use super::{GROUP_ID, UNIX_MS, shared_key};
 
 /// A traffic key a member holds.
 pub(crate) struct HeldKey {
@@ -136,7 +137,12 @@ impl Member {
     }
 
     /// Starts a registration with the key server at `remote`.
-    pub(crate) fn register(&mut self, now: Instant, remote: SocketAddr, entropy: &mut Seeded) {
+    pub(crate) fn register(
+        &mut self,
+        now: Instant,
+        remote: SocketAddr,
+        entropy: &mut SeededEntropy,
+    ) {
         let mut config = initiator::Config::new(
             self.identity.clone(),
             Credentials::PreSharedKey(shared_key()),
@@ -155,7 +161,7 @@ impl Member {
         &mut self,
         now: Instant,
         datagram: &Transmit,
-        entropy: &mut Seeded,
+        entropy: &mut SeededEntropy,
     ) -> Vec<Transmit> {
         let octets = &datagram.payload;
         if let Some(receiver) = self
@@ -201,7 +207,7 @@ impl Member {
         Vec::new()
     }
 
-    pub(crate) fn handle_timeout(&mut self, now: Instant, entropy: &mut Seeded) {
+    pub(crate) fn handle_timeout(&mut self, now: Instant, entropy: &mut SeededEntropy) {
         if let Some(initiator) = &mut self.initiator {
             initiator.handle_timeout(now, entropy);
         }

@@ -22,9 +22,10 @@ use keyserver_core::outcome::Outcome;
 use keyserver_core::server::{AdminAnswer, AdminError, AdminRequest, Config, KeyServer, Role};
 use keyserver_core::state::State;
 use keyserver_core::state::command::{Action, Command};
+use test_support::SeededEntropy;
 
 pub(crate) use certified::Name;
-pub(crate) use entropy::{Seeded, ed25519_key, rsa_key};
+pub(crate) use entropy::{ed25519_key, rsa_key};
 pub(crate) use group_policy::{GROUP, GROUP_ID, multicast, policy};
 pub(crate) use member::Member;
 pub(crate) use router::Router;
@@ -65,7 +66,7 @@ pub(crate) struct Node {
 pub(crate) struct World {
     pub(crate) now: Instant,
     start: Instant,
-    pub(crate) entropy: Seeded,
+    pub(crate) entropy: SeededEntropy,
     pub(crate) nodes: Vec<Node>,
     pub(crate) leader: Option<usize>,
     pub(crate) log: Vec<Vec<u8>>,
@@ -101,7 +102,7 @@ impl World {
         let mut world = Self {
             now,
             start: now,
-            entropy: Seeded::new(seed),
+            entropy: SeededEntropy::new(seed),
             nodes: Vec::new(),
             leader: None,
             log: Vec::new(),

@@ -10,8 +10,9 @@ use gdoi::push::receiver::{Accepted, Received, Receiver};
 use gdoi::wire::{GroupPolicy, KeyDownload, NotifyType, is_message};
 use gikev2::Transmit;
 use gikev2::wire::{Identification, Spi};
+use test_support::SeededEntropy;
 
-use super::{GROUP_ID, Seeded, shared_key};
+use super::{GROUP_ID, shared_key};
 
 pub(crate) struct Router {
     pub(crate) address: SocketAddr,
@@ -72,7 +73,12 @@ impl Router {
         self.address.ip()
     }
 
-    pub(crate) fn register(&mut self, now: Instant, remote: SocketAddr, entropy: &mut Seeded) {
+    pub(crate) fn register(
+        &mut self,
+        now: Instant,
+        remote: SocketAddr,
+        entropy: &mut SeededEntropy,
+    ) {
         let mut config = initiator::Config::new(shared_key(), self.group.clone());
         config.certificate = self.certificate.clone();
         config.unix_time = super::UNIX_MS / 1_000;
@@ -84,7 +90,7 @@ impl Router {
         &mut self,
         now: Instant,
         datagram: &Transmit,
-        entropy: &mut Seeded,
+        entropy: &mut SeededEntropy,
     ) -> Option<Transmit> {
         let octets = &datagram.payload;
         if !is_message(octets) {
@@ -126,7 +132,7 @@ impl Router {
         None
     }
 
-    pub(crate) fn handle_timeout(&mut self, now: Instant, entropy: &mut Seeded) {
+    pub(crate) fn handle_timeout(&mut self, now: Instant, entropy: &mut SeededEntropy) {
         if let Some(initiator) = &mut self.initiator {
             initiator.handle_timeout(now, entropy);
         }
@@ -145,7 +151,7 @@ impl Router {
         due.chain(ends).min()
     }
 
-    fn handle_events(&mut self, now: Instant, entropy: &mut Seeded) {
+    fn handle_events(&mut self, now: Instant, entropy: &mut SeededEntropy) {
         while let Some(initiator) = &mut self.initiator
             && let Some(event) = initiator.poll_event()
         {

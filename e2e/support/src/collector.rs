@@ -1,7 +1,5 @@
 //! A collector of traces on loopback, for the tests of this crate and of the programs.
 
-#![allow(dead_code, reason = "each test uses another part")]
-
 use std::collections::BTreeSet;
 use std::net::TcpListener;
 use std::sync::mpsc;
@@ -13,32 +11,32 @@ use axum::routing::post;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
-use opentelemetry_proto::tonic::trace::v1::Span;
+pub use opentelemetry_proto::tonic::trace::v1::Span;
 use prost::Message;
 
 /// How long a span may take to come.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// What it was sent so far.
-pub(crate) struct Collector {
+pub struct Collector {
     /// Where it is, as `OTEL_EXPORTER_OTLP_ENDPOINT` has it.
-    pub(crate) address: String,
+    pub address: String,
     /// Names of the services that sent.
-    pub(crate) services: BTreeSet<String>,
-    pub(crate) spans: Vec<Span>,
+    pub services: BTreeSet<String>,
+    pub spans: Vec<Span>,
     /// The requests as they came.
-    pub(crate) octets: Vec<Bytes>,
+    pub octets: Vec<Bytes>,
     requests: mpsc::Receiver<Bytes>,
 }
 
 impl Collector {
     /// A collector at a free port.
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         Self::at(TcpListener::bind("127.0.0.1:0").expect("a port"))
     }
 
     /// A collector at `listener`.
-    pub(crate) fn at(listener: TcpListener) -> Self {
+    pub fn at(listener: TcpListener) -> Self {
         let (sender, requests) = mpsc::channel();
         let address = format!("http://{}", listener.local_addr().expect("bound"));
         listener.set_nonblocking(true).expect("for tokio");
@@ -64,7 +62,7 @@ impl Collector {
     }
 
     /// Waits for a span of this name with this result.
-    pub(crate) fn span(&mut self, name: &str, result: &str) -> Span {
+    pub fn span(&mut self, name: &str, result: &str) -> Span {
         loop {
             let wanted =
                 |span: &&Span| span.name == name && stated(span, "getvpn.result") == result;
@@ -85,7 +83,7 @@ impl Collector {
     }
 
     /// The parts of a span, in order of time. They lie within it.
-    pub(crate) fn parts(&self, whole: &Span) -> Vec<&Span> {
+    pub fn parts(&self, whole: &Span) -> Vec<&Span> {
         let of_whole =
             |span: &&Span| span.trace_id == whole.trace_id && span.parent_span_id == whole.span_id;
         let mut parts: Vec<&Span> = self.spans.iter().filter(of_whole).collect();
@@ -99,12 +97,12 @@ impl Collector {
 }
 
 /// What a span says about `attribute`, as text; nothing when it does not.
-pub(crate) fn stated(span: &Span, attribute: &str) -> String {
+pub fn stated(span: &Span, attribute: &str) -> String {
     text(&span.attributes, attribute)
 }
 
 /// Why a span says that the work failed; nothing when it did not.
-pub(crate) fn failure(span: &Span) -> &str {
+pub fn failure(span: &Span) -> &str {
     span.status.as_ref().map_or("", |status| &status.message)
 }
 

@@ -13,16 +13,16 @@ use rcgen::{
 };
 
 /// 2026-07-01 00:00 UTC, in seconds.
-pub(crate) const NOW: u64 = 1_782_864_000;
+pub const NOW: u64 = 1_782_864_000;
 
-pub(crate) fn rsa_key() -> KeyPair {
+pub fn rsa_key() -> KeyPair {
     KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048).expect("a key pair")
 }
 
-pub(crate) struct Authority(pub(crate) CertifiedIssuer<'static, KeyPair>);
+pub struct Authority(pub CertifiedIssuer<'static, KeyPair>);
 
 impl Authority {
-    pub(crate) fn new(name: &str) -> Self {
+    pub fn new(name: &str) -> Self {
         let mut parameters = CertificateParams::new(Vec::new()).expect("parameters");
         parameters.distinguished_name.push(DnType::CommonName, name);
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -31,7 +31,7 @@ impl Authority {
     }
 
     /// A certificate of `key` for a host name or an address, which ends `seconds` after [`NOW`].
-    pub(crate) fn issue(&self, name: &str, key: &KeyPair, seconds: u64) -> rcgen::Certificate {
+    pub fn issue(&self, name: &str, key: &KeyPair, seconds: u64) -> rcgen::Certificate {
         let mut parameters = CertificateParams::new(vec![name.to_owned()]).expect("parameters");
         parameters.distinguished_name = rcgen::DistinguishedName::new();
         parameters.distinguished_name.push(DnType::CommonName, name);
@@ -41,7 +41,7 @@ impl Authority {
     }
 
     /// One that trusts this authority, claims `identity`, shows `certificate` and signs with `key`.
-    pub(crate) fn trusted_by(
+    pub fn trusted_by(
         &self,
         identity: Identification,
         certificate: &rcgen::Certificate,
@@ -58,7 +58,7 @@ impl Authority {
     }
 
     /// What `name` needs to prove itself for `seconds`.
-    pub(crate) fn credentials(&self, name: &str, seconds: u64) -> Credentials {
+    pub fn credentials(&self, name: &str, seconds: u64) -> Credentials {
         let key = rsa_key();
         let identity = name.parse();
         let identity =

@@ -11,12 +11,12 @@ use gdoi::wire::{
 use gikev2::Secret;
 use gikev2::wire::{AddressRange, RekeySpi, Spi};
 
-pub(crate) const KEK: RekeySpi = RekeySpi([7; 16]);
-pub(crate) const TEK: Spi = Spi(0x1234_5678);
+pub const KEK: RekeySpi = RekeySpi([7; 16]);
+pub const TEK: Spi = Spi(0x1234_5678);
 
 /// The values of `tests/known_answers/derive.py`.
-pub(crate) fn known(name: &str) -> Vec<u8> {
-    include_str!("../../known_answers/values.txt")
+pub fn known(name: &str) -> Vec<u8> {
+    include_str!("../../../../gdoi/tests/known_answers/values.txt")
         .lines()
         .filter_map(|line| line.split_once(" = "))
         .find(|(found, _)| *found == name)
@@ -24,7 +24,7 @@ pub(crate) fn known(name: &str) -> Vec<u8> {
         .unwrap_or_else(|| panic!("no {name}"))
 }
 
-pub(crate) fn signing_key(hash: HashAlgorithm, encoding: Encoding) -> SigningKey {
+pub fn signing_key(hash: HashAlgorithm, encoding: Encoding) -> SigningKey {
     let form = SignatureForm { hash, encoding };
     SigningKey::from_der(&known("signing key"), form).expect("an RSA key")
 }
@@ -35,7 +35,7 @@ static SIGNATURE_KEY: LazyLock<Vec<u8>> = LazyLock::new(|| {
     key.public_key_spki().to_vec()
 });
 
-pub(crate) fn kek_policy(spi: RekeySpi, signature_hash: HashAlgorithm) -> KekPolicy {
+pub fn kek_policy(spi: RekeySpi, signature_hash: HashAlgorithm) -> KekPolicy {
     let end = |address: [u8; 4]| Endpoint::single(address.into(), 848);
     KekPolicy {
         source: end([172, 20, 0, 2]),
@@ -55,11 +55,11 @@ fn iv_and_key(spi: RekeySpi) -> Secret {
     Secret::new([&spi.0[..], &[0x5a; 32]].concat())
 }
 
-pub(crate) fn kek(spi: RekeySpi) -> Kek {
+pub fn kek(spi: RekeySpi) -> Kek {
     Kek::new(spi, &iv_and_key(spi)).expect("the right length")
 }
 
-pub(crate) fn kek_keys(spi: RekeySpi, with_signature_key: bool) -> KekKeys {
+pub fn kek_keys(spi: RekeySpi, with_signature_key: bool) -> KekKeys {
     KekKeys {
         spi,
         iv_and_key: iv_and_key(spi),
@@ -67,7 +67,7 @@ pub(crate) fn kek_keys(spi: RekeySpi, with_signature_key: bool) -> KekKeys {
     }
 }
 
-pub(crate) fn tek_policy(spi: Spi) -> TekPolicy {
+pub fn tek_policy(spi: Spi) -> TekPolicy {
     let network = |first: [u8; 4], last: [u8; 4]| Endpoint {
         addresses: AddressRange::V4(first.into(), last.into()),
         port: 0,
@@ -86,7 +86,7 @@ pub(crate) fn tek_policy(spi: Spi) -> TekPolicy {
     }
 }
 
-pub(crate) fn tek_keys(spi: Spi) -> TekKeys {
+pub fn tek_keys(spi: Spi) -> TekKeys {
     TekKeys {
         spi,
         encryption: Secret::new([&spi.0.to_be_bytes()[..], &[0xa5; 32]].concat()),
@@ -94,7 +94,7 @@ pub(crate) fn tek_keys(spi: Spi) -> TekKeys {
     }
 }
 
-pub(crate) fn policy() -> GroupPolicy {
+pub fn policy() -> GroupPolicy {
     GroupPolicy {
         kek: Some(kek_policy(KEK, HashAlgorithm::Sha256)),
         group_wide: Some(GroupAssociatedPolicy {
@@ -106,7 +106,7 @@ pub(crate) fn policy() -> GroupPolicy {
     }
 }
 
-pub(crate) fn keys() -> KeyDownload {
+pub fn keys() -> KeyDownload {
     KeyDownload {
         kek: Some(kek_keys(KEK, true)),
         teks: vec![tek_keys(TEK)],

@@ -1,0 +1,9 @@
+//! Fixtures and helpers that the tests of several crates share. Use it only as a dev-dependency.
+
+pub mod collector;
+mod entropy;
+pub mod gdoi;
+mod wait;
+
+pub use entropy::{SeededEntropy, constant_entropy};
+pub use wait::wait_until;
