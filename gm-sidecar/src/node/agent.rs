@@ -15,12 +15,12 @@ use nix::unistd::Pid;
 use runtime::lock;
 use serde_json::{Value, json};
 
-use super::chain::Chain;
+use super::installer::Chain;
 use super::member::{self, KEYS};
 use super::members::Members;
 use super::{
-    Answer, DIRECTORY, Request, Sandbox, ask, changes, feed, is_id, member_directories, removal,
-    socket,
+    Answer, DIRECTORY, Request, Sandbox, ask, feed, is_id, member_directories, running_pods,
+    socket, uninstall,
 };
 use crate::cli::NodeAgentArguments;
 use crate::pod::feed::agent_socket;
@@ -81,7 +81,7 @@ pub fn run(arguments: &NodeAgentArguments) -> Result<(), String> {
     let signal = ends.wait().map_err(|error| error.to_string())?;
     tracing::info!(%signal, "the agent stops");
     agent.members.end_all();
-    if removal::is_removed(|| agent.is_replaced.load(Ordering::Relaxed)) {
+    if uninstall::is_removed(|| agent.is_replaced.load(Ordering::Relaxed)) {
         tracing::info!("getvpn is uninstalled: removing the network plugin from this node");
         // Held to the end: the plugin is not installed again.
         let _installing = lock(&agent.chain);
@@ -145,7 +145,7 @@ impl Agent {
         agent.beside(move |agent| {
             agent.members.take_over(has_predecessor);
             agent.beside(move |agent| agent.keep(&chain));
-            if let Err(error) = changes::follow(&agent.members) {
+            if let Err(error) = running_pods::follow(&agent.members) {
                 tracing::error!(%error, "running pods cannot join or leave");
             }
         });

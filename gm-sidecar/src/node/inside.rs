@@ -6,7 +6,7 @@ use std::process::Command;
 use crds::pod as place;
 
 use super::members::Members;
-use super::networks::enter;
+use super::netns::enter;
 use super::{Sandbox, control_socket};
 
 /// Becomes the program with these arguments, for the pod with this `metadata.uid`. Where a sidecar's control socket is named, that of

@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 use runtime::lock;
 use serde_json::Value;
 
-use super::networks::enter;
+use super::netns::enter;
 use super::{Answer, Sandbox, control_socket, member_directories};
 use crate::control::client;
 use crate::pod::WAS_RUNNING;

@@ -11,7 +11,7 @@ use crds::pod as place;
 use runtime::lock;
 
 use super::member::{self, KEYS, Member, Progress};
-use super::{Sandbox, member_directories, networks};
+use super::{Sandbox, member_directories, netns};
 use crate::config::NetworkConfig;
 use crate::netfilter::tracked::{Connection, Tracked};
 use crate::open_connections;
@@ -68,7 +68,7 @@ impl Members {
     pub(super) fn dismiss(&self, pod: &PodName) -> Result<(), String> {
         for sandbox in Self::recorded().filter(|it| it.pod == *pod) {
             self.end(&sandbox.id);
-            networks::within(&sandbox.network, || {
+            netns::within(&sandbox.network, || {
                 let routing = NetworkConfig::default();
                 let removed = crate::cleanup::remove(place::MEMBER_NAME, &routing, place::TUN_NAME);
                 let executor = crate::executor().map_err(|error| error.to_string())?;
@@ -87,7 +87,7 @@ impl Members {
         let sandbox = Self::recorded().find(|it| it.pod.uid == uid && it.network.exists());
         let sandbox = sandbox.ok_or("the pod has no member on this node")?;
         let node = Tracked::open().map_err(|error| error.to_string())?;
-        networks::within(&sandbox.network, || {
+        netns::within(&sandbox.network, || {
             open_connections::adopt(&node, &sandbox.addresses, services)
                 .map_err(|error| error.to_string())
         })

@@ -9,15 +9,15 @@
 //! empties. Pods that run already join and leave as the operator says.
 
 pub mod agent;
-mod chain;
-mod changes;
 mod feed;
 pub mod inside;
+mod installer;
 mod member;
 mod members;
-mod networks;
+mod netns;
 pub mod plugin;
-mod removal;
+mod running_pods;
+mod uninstall;
 pub mod wait;
 
 use std::path::{Path, PathBuf};

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crds::node_member::{ANNOTATION, PodName};
 use serde_json::{Value, json};
 
-use super::{Request, Sandbox, ask, member_directories, networks};
+use super::{Request, Sandbox, ask, member_directories, netns};
 
 /// Name of the plugin and of its program.
 pub(super) const NAME: &str = "getvpn";
@@ -56,7 +56,7 @@ pub fn main() -> ExitCode {
 
 /// What is answered to the configuration `network`, with `variable` the environment.
 fn act(network: &Value, variable: impl Fn(&str) -> String) -> Result<Option<Value>, String> {
-    let id = networks::id(Path::new(&variable("CNI_NETNS")));
+    let id = netns::id(Path::new(&variable("CNI_NETNS")));
     match (variable("CNI_COMMAND").as_str(), id) {
         ("VERSION", _) => Ok(Some(json!({
             "cniVersion": "1.1.0",
@@ -68,7 +68,7 @@ fn act(network: &Value, variable: impl Fn(&str) -> String) -> Result<Option<Valu
                 .ok_or("this plugin works only behind another one, in a list of plugins")?;
             if let (Some(id), Ok(uid)) = (&id, argument(&variable, "K8S_POD_UID")) {
                 // For the day when it joins, or another pod does that had its address.
-                let _ = networks::note_owner(id, &uid);
+                let _ = netns::note_owner(id, &uid);
             }
             if let Some(sandbox) = sandbox(network, so_far, id.unwrap_or_default(), &variable)? {
                 ask::<()>(&Request::Add(sandbox), PATIENCE)?;
@@ -79,7 +79,7 @@ fn act(network: &Value, variable: impl Fn(&str) -> String) -> Result<Option<Valu
             ask(&Request::Check { id }, PATIENCE).map(|()| None)
         }
         ("DEL", Some(id)) => {
-            networks::forget_owner(&id);
+            netns::forget_owner(&id);
             if member_directories().join(&id).exists() {
                 // The pod goes whatever is said here. An agent that is away finds out when it comes back.
                 let _ = ask::<()>(&Request::Remove { id }, PATIENCE);

@@ -8,7 +8,7 @@ use crds::pod as place;
 
 use super::Sandbox;
 use super::members::Members;
-use super::networks::{self, Network};
+use super::netns::{self, Network};
 use crate::pod::operator::Operator;
 
 /// Least time from one request to the next.
@@ -61,7 +61,7 @@ fn apply(members: &Members, mut changes: Changes) -> Vec<String> {
     if changes.join.is_empty() {
         return faults;
     }
-    let networks = networks::all();
+    let networks = netns::all();
     for joining in changes.join {
         let pod = joining.pod.clone();
         match sandbox(joining, &networks).and_then(|it| members.add(it)) {
@@ -73,7 +73,7 @@ fn apply(members: &Members, mut changes: Changes) -> Vec<String> {
 }
 
 fn sandbox(joining: Joining, networks: &[Network]) -> Result<Sandbox, String> {
-    let network = networks::of_pod(networks, &joining.pod.uid, &joining.addresses)?;
+    let network = netns::of_pod(networks, &joining.pod.uid, &joining.addresses)?;
     Ok(Sandbox {
         id: network.id.clone(),
         network: network.path.clone(),
