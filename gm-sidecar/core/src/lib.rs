@@ -12,6 +12,7 @@ pub mod esp;
 pub mod feed;
 pub mod ip;
 pub mod member;
+pub mod node;
 pub mod offenders;
 pub mod sad;
 pub mod spd;

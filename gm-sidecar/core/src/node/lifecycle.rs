@@ -1,0 +1,195 @@
+//! Start, restart and termination of one member process.
+
+use std::time::{Duration, Instant};
+
+/// Delay before a restart. It does not grow, because the pod's protected traffic is dropped while
+/// its member is down.
+const RESTART_BACKOFF: Duration = Duration::from_secs(1);
+/// Time between SIGTERM and SIGKILL.
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
+
+/// The state of one supervised member.
+#[derive(Debug, Default)]
+pub struct Lifecycle {
+    process: Process,
+    mode: Mode,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Process {
+    #[default]
+    NotStarted,
+    Running {
+        pid: i32,
+    },
+    Exited {
+        restart_at: Instant,
+    },
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Mode {
+    /// The process is restarted whenever it exits.
+    #[default]
+    Supervised,
+    /// The process keeps running but is not restarted.
+    Retired,
+    /// The process was sent SIGTERM.
+    Terminating { kill_at: Instant },
+    /// The process was sent SIGKILL.
+    Killed,
+}
+
+/// The next step in keeping a member running.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StartAction {
+    /// Spawn a process, then call [`Lifecycle::handle_spawn`] or [`Lifecycle::handle_exit`].
+    Spawn,
+    /// Poll again after this delay, or when the member is retired.
+    Backoff(Duration),
+    /// Nothing is left to start: the member is running or retired.
+    Done,
+}
+
+/// The next step in stopping a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopAction {
+    /// Send SIGTERM to this PID.
+    Terminate(i32),
+    /// Poll again shortly.
+    Wait,
+    /// Send SIGKILL to this PID.
+    Kill(i32),
+    /// The process has exited or was killed.
+    Done,
+}
+
+impl Lifecycle {
+    /// Returns the next step in keeping the member running.
+    pub fn poll_start(&self, now: Instant) -> StartAction {
+        match self.process {
+            _ if self.is_retired() => StartAction::Done,
+            Process::Running { .. } => StartAction::Done,
+            Process::Exited { restart_at } if now < restart_at => {
+                StartAction::Backoff(restart_at.duration_since(now))
+            }
+            Process::NotStarted | Process::Exited { .. } => StartAction::Spawn,
+        }
+    }
+
+    /// Retires the member and returns the next step in stopping its process.
+    pub fn poll_stop(&mut self, now: Instant) -> StopAction {
+        self.retire();
+        let Process::Running { pid } = self.process else {
+            return StopAction::Done;
+        };
+        match self.mode {
+            Mode::Supervised | Mode::Retired => {
+                self.mode = Mode::Terminating {
+                    kill_at: now + GRACE_PERIOD,
+                };
+                StopAction::Terminate(pid)
+            }
+            Mode::Terminating { kill_at } if now < kill_at => StopAction::Wait,
+            Mode::Terminating { .. } => {
+                self.mode = Mode::Killed;
+                StopAction::Kill(pid)
+            }
+            Mode::Killed => StopAction::Done,
+        }
+    }
+
+    /// Records that a process was spawned.
+    pub fn handle_spawn(&mut self, pid: i32) {
+        self.process = Process::Running { pid };
+    }
+
+    /// Records that the process was reaped or could not be spawned.
+    pub fn handle_exit(&mut self, now: Instant) {
+        self.process = Process::Exited {
+            restart_at: now + RESTART_BACKOFF,
+        };
+    }
+
+    /// Disables restarts. A running process carries traffic until the next agent replaces it.
+    pub fn retire(&mut self) {
+        if self.mode == Mode::Supervised {
+            self.mode = Mode::Retired;
+        }
+    }
+
+    /// Returns whether restarts are disabled.
+    pub fn is_retired(&self) -> bool {
+        self.mode != Mode::Supervised
+    }
+
+    /// Returns whether `pid` is the running process of this member.
+    pub fn owns(&self, pid: i32) -> bool {
+        self.process == Process::Running { pid }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn running() -> (Lifecycle, Instant) {
+        let (mut member, now) = (Lifecycle::default(), Instant::now());
+        assert_eq!(member.poll_start(now), StartAction::Spawn);
+        member.handle_spawn(7);
+        (member, now)
+    }
+
+    #[test]
+    fn every_exit_is_followed_by_a_backoff_and_one_restart() {
+        let (mut member, mut now) = running();
+        for pid in 8..11 {
+            assert_eq!(member.poll_start(now), StartAction::Done);
+            member.handle_exit(now);
+            assert_eq!(
+                member.poll_start(now),
+                StartAction::Backoff(RESTART_BACKOFF)
+            );
+            now += RESTART_BACKOFF;
+            assert_eq!(member.poll_start(now), StartAction::Spawn);
+            member.handle_spawn(pid);
+            assert!(member.owns(pid) && !member.owns(pid - 1));
+        }
+    }
+
+    #[test]
+    fn a_retired_member_keeps_running_but_is_not_restarted() {
+        let (mut member, now) = running();
+        member.retire();
+        assert!(member.owns(7));
+        member.handle_exit(now);
+        assert_eq!(member.poll_start(now + RESTART_BACKOFF), StartAction::Done);
+    }
+
+    #[test]
+    fn a_process_that_ignores_sigterm_is_killed_after_the_grace_period() {
+        let (mut member, now) = running();
+        assert_eq!(member.poll_stop(now), StopAction::Terminate(7));
+        assert_eq!(member.poll_stop(now + GRACE_PERIOD / 2), StopAction::Wait);
+        assert_eq!(member.poll_stop(now + GRACE_PERIOD), StopAction::Kill(7));
+        assert_eq!(member.poll_stop(now + GRACE_PERIOD), StopAction::Done);
+    }
+
+    #[test]
+    fn a_reaped_process_is_never_signalled() {
+        let (mut member, now) = running();
+        assert_eq!(member.poll_stop(now), StopAction::Terminate(7));
+        member.handle_exit(now);
+        assert_eq!(member.poll_stop(now + GRACE_PERIOD), StopAction::Done);
+    }
+
+    #[test]
+    fn removal_cancels_a_pending_start_or_restart() {
+        let (mut exited, now) = running();
+        exited.handle_exit(now);
+        for mut member in [Lifecycle::default(), exited] {
+            assert_eq!(member.poll_stop(now), StopAction::Done);
+            assert_eq!(member.poll_start(now + RESTART_BACKOFF), StartAction::Done);
+        }
+    }
+}
