@@ -1,7 +1,12 @@
-//! Requests to the agent of a node, from its network plugin, its members and the next agent.
+//! The node agent's socket protocol. Its clients are the CNI plugin, members and the next agent.
+//!
+//! A connection carries one request and one response, each a line of JSON. Different releases run
+//! side by side during an upgrade, so the encoding is fixed. Extend it only with optional request
+//! fields, which older agents ignore, or with new requests, which they reject.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, Write};
+use std::fmt::Display;
+use std::io::{self, BufRead, BufReader, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -11,14 +16,15 @@ use crds::node_member::{NodeMember, PodName};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// A pod's network, and the member that it is to have.
+/// A pod's network namespace and the configuration of its member. The agent also stores it on disk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Sandbox {
-    /// The name of its network namespace. A pod gets another one when its node starts again.
+    /// Name of the network namespace. A pod gets a new one when its node reboots.
     pub(crate) id: String,
     pub(crate) pod: PodName,
-    /// Where the pod's network namespace is.
-    pub(crate) network: PathBuf,
+    /// Path of the network namespace.
+    #[serde(rename = "network")]
+    pub(crate) netns: PathBuf,
     pub(crate) addresses: Vec<IpAddr>,
     pub(crate) member: NodeMember,
     /// Whether the pod was already running when it became a member.
@@ -26,46 +32,131 @@ pub(crate) struct Sandbox {
     pub(crate) was_running: bool,
 }
 
-/// What the agent is asked, as one line of JSON.
+/// A request to the agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Run a member, and answer when it holds keys.
+    /// Starts a member and responds once it has keys.
     Add(Sandbox),
-    /// Does its member hold keys?
+    /// Checks that the member of a sandbox has keys.
     Check { id: String },
-    /// End it.
+    /// Stops the member of a sandbox and deletes its state.
     Remove { id: String },
-    /// Start no member any more: the next agent is there, and its members take the place of yours.
+    /// Disables member starts. Sent by the next agent, whose members replace the running ones.
     HandOver,
-    /// Run [`crate::open_connections::adopt`] for the pod with this UID, and return its result.
+    /// Runs [`crate::open_connections::adopt`] for the pod with this UID and returns its result.
     AdoptConnections {
         pod: String,
         services: BTreeSet<SocketAddr>,
     },
 }
 
-/// The response, as one line of JSON.
-pub(crate) type Answer<T = ()> = Result<T, String>;
+/// The agent's response. An error is only a message, because released clients accept nothing else.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Response<T> {
+    Ok(T),
+    Err(String),
+}
 
-pub(crate) fn socket() -> PathBuf {
+impl<T> Response<T> {
+    pub(crate) fn into_result(self) -> Result<T, RequestError> {
+        match self {
+            Self::Ok(value) => Ok(value),
+            Self::Err(message) => Err(RequestError::Failed(message)),
+        }
+    }
+}
+
+impl<T, E: Display> From<Result<T, E>> for Response<T> {
+    fn from(result: Result<T, E>) -> Self {
+        result.map_or_else(|error| Self::Err(error.to_string()), Self::Ok)
+    }
+}
+
+/// The failure of a request to the agent.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RequestError {
+    #[error(
+        "cannot reach the node agent: {0}; check that DaemonSet getvpn-node-agent runs on this node"
+    )]
+    Unreachable(#[from] io::Error),
+    /// The agent responded with this error message.
+    #[error("{0}")]
+    Failed(String),
+}
+
+pub(crate) fn socket_path() -> PathBuf {
     Path::new(crate::NODE_DIRECTORY).join("agent.sock")
 }
 
-/// Asks the agent.
-pub(crate) fn ask<T: DeserializeOwned>(request: &Request, timeout: Duration) -> Answer<T> {
-    let exchange = || -> std::io::Result<Answer<T>> {
-        let mut stream = UnixStream::connect(socket())?;
-        stream.set_read_timeout(Some(timeout))?;
-        let mut line = serde_json::to_vec(request)?;
-        line.push(b'\n');
-        stream.write_all(&line)?;
-        let mut answer = String::new();
-        BufReader::new(stream).read_line(&mut answer)?;
-        Ok(serde_json::from_str(&answer)?)
-    };
-    exchange().unwrap_or_else(|error| {
-        Err(format!(
-            "the agent of this node does not answer: {error}; is the DaemonSet getvpn-node-agent running here?"
-        ))
-    })
+/// Sends a request to the agent of this node and waits up to `timeout` for the response.
+pub(crate) fn call<T: DeserializeOwned>(
+    request: &Request,
+    timeout: Duration,
+) -> Result<T, RequestError> {
+    let stream = UnixStream::connect(socket_path())?;
+    stream.set_read_timeout(Some(timeout))?;
+    exchange(stream, request)?.into_result()
+}
+
+fn exchange<T: DeserializeOwned>(stream: UnixStream, request: &Request) -> io::Result<Response<T>> {
+    write_message(&stream, request)?;
+    read_message(stream)
+}
+
+/// Writes one line of JSON.
+pub(crate) fn write_message(mut stream: impl Write, message: &impl Serialize) -> io::Result<()> {
+    let mut line = serde_json::to_vec(message)?;
+    line.push(b'\n');
+    stream.write_all(&line)
+}
+
+/// Reads one line of JSON.
+pub(crate) fn read_message<T: DeserializeOwned>(stream: impl io::Read) -> io::Result<T> {
+    let mut line = String::new();
+    BufReader::new(stream).read_line(&mut line)?;
+    Ok(serde_json::from_str(&line)?)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// A sandbox as release 0325cbf7 sends and stores it.
+    pub(crate) const RELEASED_SANDBOX: &str = r#"{"id":"cni-1","pod":{"namespace":"shop","name":"web-0","uid":"7"},"network":"/run/netns/cni-1","addresses":["10.1.0.3","fd00::3"],"member":{"interfaces":["eth0"],"failureMode":"FailClosed","log":"info"}}"#;
+    /// The same sandbox in the current encoding. Release 0325cbf7 ignores the added field.
+    pub(crate) const CURRENT_SANDBOX: &str = r#"{"id":"cni-1","pod":{"namespace":"shop","name":"web-0","uid":"7"},"network":"/run/netns/cni-1","addresses":["10.1.0.3","fd00::3"],"member":{"interfaces":["eth0"],"failureMode":"FailClosed","log":"info"},"was_running":false}"#;
+
+    fn round_trip(json: &str) -> String {
+        let request: Request = read_message(json.as_bytes()).expect("a request");
+        let mut bytes = Vec::new();
+        write_message(&mut bytes, &request).expect("written");
+        String::from_utf8(bytes).expect("UTF-8")
+    }
+
+    #[test]
+    fn requests_keep_their_encoding() {
+        for json in [
+            r#"{"Check":{"id":"cni-1"}}"#,
+            r#"{"Remove":{"id":"cni-1"}}"#,
+            r#""HandOver""#,
+            r#"{"AdoptConnections":{"pod":"7","services":["10.96.0.1:443"]}}"#,
+        ] {
+            assert_eq!(round_trip(json), format!("{json}\n"));
+        }
+        let add = |sandbox| format!("{{\"Add\":{sandbox}}}\n");
+        assert_eq!(round_trip(&add(RELEASED_SANDBOX)), add(CURRENT_SANDBOX));
+    }
+
+    #[test]
+    fn responses_of_released_agents_are_decoded() {
+        let receive = |json: &str| {
+            let (client, mut agent) = UnixStream::pair().expect("sockets");
+            writeln!(agent, "{json}").expect("written");
+            exchange::<()>(client, &Request::HandOver)?.into_result()
+        };
+        receive(r#"{"Ok":null}"#).expect("success");
+        let failed = receive(r#"{"Err":"no keys"}"#);
+        assert!(matches!(failed, Err(RequestError::Failed(message)) if message == "no keys"));
+        assert!(matches!(receive(""), Err(RequestError::Unreachable(_))));
+    }
 }

@@ -229,4 +229,92 @@ runtime::messages! {
         cisco: "",
         kubernetes: "condition `Registered` of the GroupMember",
     }
+    NODE_THREAD_FAILED {
+        code: "node_thread_failed",
+        severity: Error,
+        text: "a main thread of the node agent failed; exiting",
+        advice: "The kubelet restarts the agent. Until then, protected traffic of the node's pods is dropped.",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_SUCCESSOR_LOST {
+        code: "node_successor_lost",
+        severity: Warning,
+        text: "the node agent that replaced this one is gone; restarting",
+        advice: "This is expected when an upgrade is rolled back before it completes.",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_ACCEPT_FAILED {
+        code: "node_accept_failed",
+        severity: Warning,
+        text: "the node agent cannot accept a connection; retrying",
+        advice: "Check the agent's limits on open files and processes.",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_FILE_FAILED {
+        code: "node_file_failed",
+        severity: Warning,
+        text: "the node agent cannot read or delete a file",
+        advice: "See `path` and `error`. If a `sandbox.json` is invalid, restart its pod.",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_PLUGIN_INSTALL_FAILED {
+        code: "node_plugin_install_failed",
+        severity: Warning,
+        text: "cannot install the CNI plugin",
+        advice: "The node agent is not ready. See `error` and the [requirements](../how-to/pods-without-privilege.md).",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_SANDBOX_FAILED {
+        code: "node_sandbox_failed",
+        severity: Error,
+        text: "cannot enter a pod's network namespace or drop privileges there",
+        advice: "The pod has no member. Restart the pod if it still exists.",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_MEMBER_START_FAILED {
+        code: "node_member_start_failed",
+        severity: Error,
+        text: "cannot start a pod's member",
+        advice: "See `error`, and check the agent's limits on memory and processes.",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_MEMBER_EXITED {
+        code: "node_member_exited",
+        severity: Warning,
+        text: "a pod's member exited; restarting it",
+        advice: "`kubectl getvpn logs POD` shows the cause. Protected traffic is dropped until the member has keys again.",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_MEMBER_STOP_FAILED {
+        code: "node_member_stop_failed",
+        severity: Warning,
+        text: "cannot stop a pod's member cleanly",
+        advice: "If its process is still running, restart the node agent.",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_SYNC_FAILED {
+        code: "node_sync_failed",
+        severity: Warning,
+        text: "running pods cannot join or leave; retrying",
+        advice: "`error` names the pod, or shows why the request to the operator failed.",
+        cisco: "",
+        kubernetes: "",
+    }
+    NODE_UNINSTALL_CHECK_FAILED {
+        code: "node_uninstall_check_failed",
+        severity: Warning,
+        text: "cannot check whether getvpn was uninstalled; leaving the CNI plugin installed",
+        advice: "If you uninstalled getvpn, [remove the plugin](../how-to/pods-without-privilege.md#remove) from this node.",
+        cisco: "",
+        kubernetes: "",
+    }
 }

@@ -22,7 +22,7 @@ use crate::config::{Config, FailureMode};
 use crate::control::{client, table};
 use crate::metrics::LatestReport;
 use crate::network::{NetworkError, other_tunnels};
-use crate::node::{agent, inside, plugin, wait};
+use crate::node::{agent, inside, plugin, readiness, wait};
 use crate::pod::{self, PodError, Surroundings, probe};
 use crate::renewal::Renewal;
 use crate::runner::{self, Handover, Inputs, RunError, RunOptions};
@@ -45,7 +45,7 @@ impl Failure {
 ///
 /// It is here and not in the binary so that what it calls is compiled once, with the library.
 pub fn main() -> ExitCode {
-    if plugin::is_called() {
+    if plugin::is_invoked() {
         return plugin::main();
     }
     let cli = Cli::parse();
@@ -66,7 +66,7 @@ pub fn main() -> ExitCode {
         }
         Some(Command::Reach(arguments)) => reach(arguments),
         Some(Command::NodeAgent(arguments)) if arguments.check => {
-            agent::check().map_err(Failure::running)
+            readiness::probe().map_err(Failure::running)
         }
         Some(Command::NodeAgent(arguments)) => agent::run(&arguments).map_err(Failure::running),
         Some(Command::Wait) => wait::run().map_err(Failure::running),

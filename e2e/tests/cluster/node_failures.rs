@@ -280,7 +280,7 @@ fn workloads_without_privilege_send_nothing_unencrypted_whatever_happens_to_thei
     for pod in ["db-0", "late"] {
         Cluster::wait_for("the reason", LIMIT, || {
             let described = space.kubectl(&["describe", "pod", pod])?;
-            let reason = "the agent of this node does not answer";
+            let reason = "cannot reach the node agent";
             Ok(described.contains(reason).then_some(()))
         })
         .expect("why it does not start");

@@ -1,261 +1,345 @@
-//! The agent of a node: runs the members of its pods, and keeps the network plugin in its place.
+//! The node agent: runs the members of the node's pods and keeps the CNI plugin installed.
 
-use std::fs;
-use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::linux::net::SocketAddrExt;
+use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
+use gm_core::node::KEYS_TIMEOUT;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
-use nix::sys::signal::{SigSet, Signal, kill};
-use nix::unistd::Pid;
-use runtime::lock;
-use serde_json::{Value, json};
+use nix::sys::signal::{SigSet, Signal};
+use runtime::{lock, tell};
+use serde::Serialize;
 
-use super::installer::Chain;
-use super::member::{self, KEYS};
-use super::members::Members;
-use super::{
-    Answer, DIRECTORY, Request, Sandbox, ask, feed, is_id, member_directories, running_pods,
-    socket, uninstall,
-};
+use super::error::NodeError;
+use super::installer::Installer;
+use super::members::{self, Members};
+use super::readiness::{self, Readiness};
+use super::{feed, member, running_pods, state, uninstall};
+use crate::agent_api::{self, Request, Response, Sandbox};
 use crate::cli::NodeAgentArguments;
-use crate::pod::feed::agent_socket;
+use crate::messages;
+use crate::netfilter::tracked::Connection;
 
-/// Longest request.
-const LONGEST: u64 = 64 << 10;
-/// How long a question, or the answer to a simple one, may take to arrive.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Least time between two looks at the network configurations: another plugin may undo ours each time.
-const CALM: Duration = Duration::from_millis(200);
+const MAX_REQUEST_BYTES: u64 = 64 << 10;
+/// Timeout for reading a request, and for the response to [`Request::HandOver`].
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Minimum time between installations, because another CNI plugin may undo each one.
+const MIN_INSTALL_INTERVAL: Duration = Duration::from_millis(200);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
+const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Time for which the next agent may be unreachable before this one restarts to replace it.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long the next agent may be away before this one takes its place again.
-const ABANDONED: Duration = Duration::from_secs(3);
-
-/// The agent is not ready while its configuration was removed twice within this time.
-const REMOVAL_WINDOW: Duration = Duration::from_secs(60);
-const REMOVED: &str =
-    "another program removes getvpn's CNI configuration; with Cilium, set `cni.exclusive=false`";
-
-/// What all threads share.
+/// State shared by the agent's threads.
 struct Agent {
     members: Members,
-    /// Whether the plugin is in its place. Not before the members of the agent before are taken over.
-    chain: Mutex<Answer>,
-    /// When another program last removed our configuration, and the time before that.
-    removals: Mutex<[Option<Instant>; 2]>,
-    /// Whether the next agent has come.
+    installer: Installer,
+    /// This lock is also held while the plugin is being installed or removed.
+    readiness: Mutex<Readiness>,
+    /// Whether the next agent has sent [`Request::HandOver`].
     is_replaced: AtomicBool,
+    /// The agent's exit result. Setting it begins the shutdown.
+    exit: OnceLock<Result<(), Arc<NodeError>>>,
 }
 
-/// Returns the socket for the readiness probe. Two agents share the node's network during an upgrade, but not a PID namespace.
-fn readiness() -> io::Result<SocketAddr> {
-    let namespace = fs::read_link("/proc/self/ns/pid")?;
-    SocketAddr::from_abstract_name(format!("getvpn-node-agent-{}", namespace.display()))
+/// The payload of a successful response.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Payload {
+    Empty,
+    Connections(Vec<Connection>),
 }
 
-/// Asks the agent of this pod whether pods can start.
-pub fn check() -> Result<(), String> {
-    let asked = || -> io::Result<Answer> {
-        let stream = UnixStream::connect_addr(&readiness()?)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
-        Ok(serde_json::from_reader(stream)?)
-    };
-    asked().unwrap_or_else(|error| Err(format!("the agent does not answer: {error}")))
-}
+/// Runs the agent until it receives SIGTERM or SIGINT, or one of its main threads fails.
+pub(crate) fn run(arguments: &NodeAgentArguments) -> Result<(), NodeError> {
+    // Block the signals before any thread is spawned, so that all threads inherit the mask.
+    let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
+    signals
+        .thread_block()
+        .map_err(NodeError::io("block signals"))?;
+    let agent = Agent::new(Installer {
+        config_directory: arguments.network_configurations.clone(),
+        binary_directory: arguments.network_plugins.clone(),
+    });
+    agent.start()?;
+    agent.spawn_critical("signals", move |agent| {
+        let signal = signals.wait().map_err(NodeError::io("wait for signals"))?;
+        tracing::info!(%signal, "stopping the node agent");
+        agent.shut_down(Ok(()));
+        Ok(())
+    });
 
-/// Runs until it is told to end.
-/// Errors: What keeps it from starting.
-pub fn run(arguments: &NodeAgentArguments) -> Result<(), String> {
-    // Before there is another thread: all of them leave these signals to the wait below.
-    let ends = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
-    ends.thread_block().map_err(|error| error.to_string())?;
-    let chain = Chain {
-        configurations: arguments.network_configurations.clone(),
-        programs: arguments.network_plugins.clone(),
-    };
-    let agent = Agent::start(&chain).map_err(|error| format!("{DIRECTORY}: {error}"))?;
-    let signal = ends.wait().map_err(|error| error.to_string())?;
-    tracing::info!(%signal, "the agent stops");
-    agent.members.end_all();
-    if uninstall::is_removed(|| agent.is_replaced.load(Ordering::Relaxed)) {
-        tracing::info!("getvpn is uninstalled: removing the network plugin from this node");
-        // Held to the end: the plugin is not installed again.
-        let _installing = lock(&agent.chain);
-        chain.remove()?;
-        for entry in fs::read_dir(DIRECTORY).into_iter().flatten().flatten() {
-            let _ = fs::remove_dir_all(entry.path()).or_else(|_| fs::remove_file(entry.path()));
-        }
+    let result = agent.exit.wait().clone();
+    agent.members.stop_all();
+    if uninstall::is_uninstalled(|| agent.is_replaced.load(Ordering::Relaxed)) {
+        tracing::info!("getvpn was uninstalled; removing the CNI plugin from this node");
+        // Wait for an installation in progress. None follows, because `members` is closed.
+        let _readiness = lock(&agent.readiness);
+        agent.installer.remove()?;
+        state::remove_all();
     }
-    Ok(())
-}
-
-/// Stops this agent once the one that replaced it is gone, as when an upgrade is undone half way. The kubelet starts it again, and it
-/// takes the members back.
-fn stop_without_successor() {
-    let mut answered = Instant::now();
-    while answered.elapsed() < ABANDONED {
-        std::thread::sleep(CALM);
-        if UnixStream::connect(socket()).is_ok() {
-            answered = Instant::now();
-        }
-    }
-    tracing::warn!("the agent that replaced this one is gone; restarting");
-    let _ = kill(Pid::this(), Signal::SIGTERM);
+    Ok(result?)
 }
 
 impl Agent {
-    fn start(chain: &Chain) -> io::Result<Arc<Self>> {
-        crate::private_directory(&member_directories())?;
-        let agent = Arc::new(Self {
+    fn new(installer: Installer) -> Arc<Self> {
+        Arc::new(Self {
             members: Members::default(),
-            chain: Mutex::new(Err("the agent takes over the node's members".to_owned())),
-            removals: Mutex::default(),
+            installer,
+            readiness: Mutex::new(Readiness::new()),
             is_replaced: AtomicBool::new(false),
-        });
-        let probes = UnixListener::bind_addr(&readiness()?)?;
-        let probed = chain.clone();
-        agent.beside(move |agent| {
-            for stream in probes.incoming().flatten() {
-                let _ = serde_json::to_writer(stream, &agent.ready(&probed));
-            }
-        });
-        // While nodes get a new agent, the one before runs until this one is ready.
-        let has_predecessor = ask::<()>(&Request::HandOver, PATIENCE).is_ok();
-        let _ = fs::remove_file(socket());
-        let listener = UnixListener::bind(socket())?;
-        agent.beside(move |agent| {
-            for stream in listener.incoming().flatten() {
-                agent.beside(|agent| agent.answer(stream));
-            }
-        });
-        let _ = fs::remove_file(agent_socket());
-        let feeds = UnixListener::bind(agent_socket())?;
-        fs::set_permissions(agent_socket(), fs::Permissions::from_mode(0o600))?;
-        std::thread::spawn(move || {
-            if let Err(error) = feed::serve(feeds) {
-                tracing::error!(%error, "cannot relay the operator's feed; restarting");
-                let _ = kill(Pid::this(), Signal::SIGTERM);
-            }
-        });
-        let chain = chain.clone();
-        agent.beside(move |agent| {
-            agent.members.take_over(has_predecessor);
-            agent.beside(move |agent| agent.keep(&chain));
-            if let Err(error) = running_pods::follow(&agent.members) {
-                tracing::error!(%error, "running pods cannot join or leave");
-            }
-        });
-        Ok(agent)
+            exit: OnceLock::new(),
+        })
     }
 
-    /// Returns whether the runtime would call the plugin for a pod that starts now.
-    fn ready(&self, chain: &Chain) -> Answer {
-        lock(&self.chain).clone()?;
-        if self.is_removed_repeatedly() || !chain.is_configured() {
-            return Err(REMOVED.to_owned());
-        }
+    /// Binds the sockets and spawns the main threads.
+    fn start(self: &Arc<Self>) -> Result<(), NodeError> {
+        let directory = state::members_directory();
+        crate::private_directory(&directory).map_err(NodeError::file(&directory))?;
+        let probes = readiness::probe_address()
+            .and_then(|address| UnixListener::bind_addr(&address))
+            .map_err(NodeError::io("bind the readiness socket"))?;
+        self.spawn_critical("readiness", move |agent| {
+            accept_loop(&probes, |stream| {
+                respond(&stream, agent.check_ready());
+                Ok(())
+            })
+        });
+
+        // During a rollout, the previous agent runs until this one is ready.
+        let has_predecessor = agent_api::call::<()>(&Request::HandOver, READ_TIMEOUT)
+            .inspect_err(|error| tracing::debug!(%error, "found no previous agent"))
+            .is_ok();
+        let requests = rebind(&agent_api::socket_path())?;
+        self.spawn_critical("requests", move |agent| {
+            accept_loop(&requests, |stream| {
+                let agent = Arc::clone(agent);
+                thread::Builder::new().spawn(move || agent.serve(&stream))?;
+                Ok(())
+            })
+        });
+
+        let feed_path = crate::pod::feed::agent_socket();
+        let feeds = rebind(&feed_path)?;
+        fs::set_permissions(&feed_path, fs::Permissions::from_mode(0o600))
+            .map_err(NodeError::file(&feed_path))?;
+        self.spawn_critical("feed", move |_| {
+            feed::serve(feeds).map_err(NodeError::io("relay the operator's feed"))
+        });
+
+        self.spawn_critical("members", move |agent| {
+            agent.members.take_over(has_predecessor);
+            agent.spawn_critical("installer", |agent| {
+                // Exiting would interrupt the members' traffic without fixing inotify, so the
+                // agent only becomes unready.
+                if let Err(error) = agent.keep_plugin_installed() {
+                    lock(&agent.readiness).record_install(Err(error));
+                }
+                Ok(())
+            });
+            running_pods::sync(&agent.members)
+        });
         Ok(())
     }
 
-    fn is_removed_repeatedly(&self) -> bool {
-        lock(&self.removals)[1].is_some_and(|at| at.elapsed() < REMOVAL_WINDOW)
-    }
-
-    fn record_removal(&self) {
-        let reported = self.is_removed_repeatedly();
-        let mut removals = lock(&self.removals);
-        *removals = [Some(Instant::now()), removals[0]];
-        drop(removals);
-        if !reported && self.is_removed_repeatedly() {
-            tracing::warn!(fault = REMOVED, "cannot install the network plugin");
+    /// Runs `task` on a new thread, and shuts the agent down if it fails or panics.
+    fn spawn_critical(
+        self: &Arc<Self>,
+        name: &'static str,
+        task: impl FnOnce(&Arc<Self>) -> Result<(), NodeError> + Send + 'static,
+    ) {
+        let fail = move |agent: &Self, error: NodeError| {
+            tell!(&messages::NODE_THREAD_FAILED, thread = name, %error);
+            agent.shut_down(Err(error));
+        };
+        let agent = Arc::clone(self);
+        let spawned = thread::Builder::new().spawn(move || {
+            let result = catch_unwind(AssertUnwindSafe(|| task(&agent)));
+            if let Err(error) = result.unwrap_or(Err(NodeError::Panicked(name))) {
+                fail(&agent, error);
+            }
+        });
+        if let Err(error) = spawned.map_err(NodeError::io("spawn a thread")) {
+            fail(self, error);
         }
     }
 
-    /// Does something on a thread of its own.
-    fn beside(self: &Arc<Self>, work: impl FnOnce(&Arc<Self>) + Send + 'static) {
-        let agent = Arc::clone(self);
-        std::thread::spawn(move || work(&agent));
+    /// Begins the shutdown. The first call determines the exit result.
+    fn shut_down(&self, result: Result<(), NodeError>) {
+        self.exit.get_or_init(|| result.map_err(Arc::new));
     }
 
-    /// Keeps the plugin in its place: other plugins write their configurations when they please.
-    fn keep(&self, chain: &Chain) {
-        let changes = Inotify::init(InitFlags::IN_CLOEXEC).and_then(|changes| {
-            let about =
+    fn check_ready(&self) -> Result<(), NodeError> {
+        self.exit.get().cloned().transpose()?;
+        let readiness = lock(&self.readiness);
+        readiness.check(self.installer.is_configured(), Instant::now())
+    }
+
+    /// Installs the plugin, and again after every change in the configuration directory, because
+    /// other CNI plugins rewrite their files at any time. Fails if the directory cannot be watched.
+    fn keep_plugin_installed(&self) -> Result<(), NodeError> {
+        let directory = &self.installer.config_directory;
+        let inotify = Inotify::init(InitFlags::IN_CLOEXEC).and_then(|inotify| {
+            let events =
                 AddWatchFlags::IN_CLOSE_WRITE | AddWatchFlags::IN_MOVE | AddWatchFlags::IN_DELETE;
-            changes.add_watch(&chain.configurations, about)?;
-            Ok(changes)
+            inotify.add_watch(directory, events)?;
+            Ok(inotify)
         });
         loop {
-            let mut known = lock(&self.chain);
+            let mut readiness = lock(&self.readiness);
             if self.members.is_closed() {
-                return;
+                return Ok(());
             }
-            if known.is_ok() && !chain.is_configured() {
-                self.record_removal();
+            if !self.installer.is_configured() {
+                readiness.record_missing_config(Instant::now());
             }
-            let installed = chain.install();
-            match &installed {
-                Ok(()) if known.is_err() => tracing::info!("the network plugin is installed"),
-                Err(fault) if *known != installed => {
-                    tracing::warn!(fault, "cannot install the network plugin");
-                }
-                _ => {}
-            }
-            *known = installed;
-            drop(known);
-            std::thread::sleep(CALM);
-            let seen = match &changes {
-                Ok(changes) => changes.read_events().map(drop),
-                Err(error) => Err(*error),
-            };
-            if let Err(error) = seen {
-                *lock(&self.chain) = Err(format!("{}: {error}", chain.configurations.display()));
-                return;
-            }
+            readiness.record_install(self.installer.install());
+            drop(readiness);
+            thread::sleep(MIN_INSTALL_INTERVAL);
+            inotify
+                .as_ref()
+                .map_err(|error| *error)
+                .and_then(Inotify::read_events)
+                .map_err(NodeError::file(directory))?;
         }
     }
 
-    fn answer(&self, mut stream: UnixStream) {
-        let asked = stream.set_read_timeout(Some(PATIENCE)).and_then(|()| {
-            let mut line = String::new();
-            BufReader::new((&stream).take(LONGEST)).read_line(&mut line)?;
-            Ok(serde_json::from_str(&line)?)
-        });
-        let answer = match asked {
-            Ok(request) => self.act(request),
-            Err(error) => Err(format!("not understood: {error}")),
-        };
-        let _ = writeln!(stream, "{}", json!(answer));
+    /// Shuts down once the next agent is gone, as when an upgrade is rolled back halfway. The
+    /// kubelet then restarts this agent, which takes the members back.
+    fn watch_successor(&self) {
+        let mut last_seen = Instant::now();
+        while last_seen.elapsed() < SUCCESSOR_TIMEOUT {
+            thread::sleep(SUCCESSOR_POLL_INTERVAL);
+            if UnixStream::connect(agent_api::socket_path()).is_ok() {
+                last_seen = Instant::now();
+            }
+        }
+        tell!(&messages::NODE_SUCCESSOR_LOST);
+        self.shut_down(Ok(()));
     }
 
-    fn act(&self, request: Request) -> Answer<Value> {
-        let result = match request {
-            Request::AdoptConnections { pod, services } => {
-                return Members::adopt_connections(&pod, &services).map(|left| json!(left));
+    /// Reads one request and writes its response.
+    fn serve(self: &Arc<Self>, stream: &UnixStream) {
+        let result = stream
+            .set_read_timeout(Some(READ_TIMEOUT))
+            .and_then(|()| agent_api::read_message(stream.take(MAX_REQUEST_BYTES)))
+            .map_err(NodeError::InvalidRequest)
+            .and_then(|request| self.handle(request));
+        respond(stream, result);
+    }
+
+    fn handle(self: &Arc<Self>, request: Request) -> Result<Payload, NodeError> {
+        match request {
+            Request::Add(Sandbox { id, .. }) | Request::Check { id } | Request::Remove { id }
+                if !state::is_valid_id(&id) =>
+            {
+                return Err(NodeError::InvalidSandboxId(id));
             }
+            Request::Add(sandbox) => {
+                let member = self.members.add(sandbox)?;
+                member.wait_for_keys(Instant::now() + KEYS_TIMEOUT)?;
+            }
+            Request::Check { id } => member::check_keys(&id)?,
+            Request::Remove { id } => self.members.remove(&id),
             Request::HandOver => {
                 self.is_replaced.store(true, Ordering::Relaxed);
                 self.members.close();
-                std::thread::spawn(stop_without_successor);
-                Ok(())
+                self.spawn_critical("successor", |agent| {
+                    agent.watch_successor();
+                    Ok(())
+                });
             }
-            Request::Check { id } if is_id(&id) => member::check(&id),
-            Request::Add(sandbox) if is_id(&sandbox.id) => {
-                let progress = self.members.add(sandbox)?;
-                progress.wait_for_keys(Instant::now() + KEYS)
+            Request::AdoptConnections { pod, services } => {
+                return members::adopt_connections(&pod, &services).map(Payload::Connections);
             }
-            Request::Remove { id } if is_id(&id) => {
-                self.members.remove(&id);
-                Ok(())
-            }
-            Request::Check { id } | Request::Remove { id } | Request::Add(Sandbox { id, .. }) => {
-                Err(format!("`{id}` is no name of a sandbox"))
-            }
-        };
-        result.map(|()| Value::Null)
+        }
+        Ok(Payload::Empty)
+    }
+}
+
+/// Binds a socket, replacing that of a previous agent.
+fn rebind(path: &Path) -> Result<UnixListener, NodeError> {
+    state::remove_file(path)?;
+    UnixListener::bind(path).map_err(NodeError::file(path))
+}
+
+fn accept_loop(listener: &UnixListener, handle: impl Fn(UnixStream) -> io::Result<()>) -> ! {
+    loop {
+        if let Err(error) = listener.accept().and_then(|(stream, _)| handle(stream)) {
+            tell!(&messages::NODE_ACCEPT_FAILED, %error);
+            thread::sleep(ACCEPT_BACKOFF);
+        }
+    }
+}
+
+fn respond(stream: &UnixStream, result: Result<impl Serialize, NodeError>) {
+    if let Err(error) = agent_api::write_message(stream, &Response::from(result)) {
+        // This is routine: the previous agent connects only to check that this one is running.
+        tracing::debug!(%error, "cannot send a response");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::path::PathBuf;
+
+    use super::*;
+    use crate::agent_api::tests::RELEASED_SANDBOX;
+
+    fn agent() -> Arc<Agent> {
+        Agent::new(Installer {
+            config_directory: PathBuf::new(),
+            binary_directory: PathBuf::new(),
+        })
+    }
+
+    /// Sends `request` to `serve` and returns the raw response.
+    fn exchange(request: &str, serve: impl FnOnce(&UnixStream)) -> String {
+        let (mut client, server) = UnixStream::pair().expect("sockets");
+        client.write_all(request.as_bytes()).expect("written");
+        serve(&server);
+        drop(server);
+        io::read_to_string(client).expect("a response")
+    }
+
+    #[test]
+    fn successful_responses_keep_their_encoding() {
+        let encode = |payload| exchange("", |stream| respond(stream, Ok(payload)));
+        assert_eq!(encode(Payload::Empty), "{\"Ok\":null}\n");
+        assert_eq!(encode(Payload::Connections(Vec::new())), "{\"Ok\":[]}\n");
+    }
+
+    #[test]
+    fn rejections_keep_their_encoding() {
+        let agent = agent();
+        agent.members.close();
+        let send = |request: &str| exchange(&format!("{request}\n"), |stream| agent.serve(stream));
+        assert_eq!(
+            send(&format!(r#"{{"Add":{RELEASED_SANDBOX}}}"#)),
+            "{\"Err\":\"the node agent is being replaced\"}\n"
+        );
+        assert_eq!(
+            send(r#"{"Check":{"id":"a b"}}"#),
+            "{\"Err\":\"invalid sandbox ID `a b`\"}\n"
+        );
+        assert!(send(r#""Unknown""#).starts_with(r#"{"Err":"invalid request: "#));
+    }
+
+    #[test]
+    fn a_main_thread_that_fails_or_panics_shuts_the_agent_down() {
+        let (failed, panicked) = (agent(), agent());
+        failed.spawn_critical("test", |_| Err(NodeError::Interrupted));
+        assert!(failed.exit.wait().is_err());
+        panicked.spawn_critical("test", |_| panic!("expected by the test"));
+        assert!(panicked.exit.wait().is_err());
+        let error = panicked.check_ready().expect_err("not ready");
+        assert_eq!(error.to_string(), "thread `test` panicked");
     }
 }

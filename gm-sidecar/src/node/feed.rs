@@ -1,4 +1,4 @@
-//! Relays the operator's feeds to the members of this node, with one subscription for each group.
+//! Relays the operator's feeds to the members on this node, with one subscription per group.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 
 use crds::feed::{HEARTBEAT_INTERVAL, IDLE_TIMEOUT, MAX_REQUEST_BYTES, MAX_RESPONSE_BYTES, encode};
-use crds::pod as place;
+use crds::pod::ENROLMENT_DIRECTORY;
 use gm_core::feed::{Output, Relay};
 use runtime::{json_lines, lock};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
@@ -25,14 +25,16 @@ struct Streams {
     members: BTreeMap<u64, json_lines::Sender>,
 }
 
-/// The relay of one group. The members' tasks own it, so the subscription ends with the last member.
+/// The relay of one group. The members' tasks own it, so the subscription is closed when the last
+/// member disconnects.
 struct Group {
     streams: Arc<Mutex<Streams>>,
     _tasks: JoinSet<()>,
 }
 
-/// Changes a relay and queues its messages. A stream whose queue is full is closed, and its peer connects again.
-fn drive(streams: &Mutex<Streams>, change: impl FnOnce(&mut Streams)) {
+/// Applies `change` and queues the relay's output. A stream whose queue is full is closed, which
+/// makes its peer reconnect.
+fn update(streams: &Mutex<Streams>, change: impl FnOnce(&mut Streams)) {
     let mut streams = lock(streams);
     change(&mut streams);
     for output in streams.relay.take_outputs() {
@@ -40,13 +42,13 @@ fn drive(streams: &Mutex<Streams>, change: impl FnOnce(&mut Streams)) {
             Output::Operator(request) => {
                 streams
                     .operator
-                    .take_if(|it| it.try_send(encode(&request)).is_err());
+                    .take_if(|sender| sender.try_send(encode(&request)).is_err());
             }
             Output::Member(id, line) => {
                 if streams
                     .members
                     .get(&id)
-                    .is_some_and(|it| it.try_send(line).is_err())
+                    .is_some_and(|sender| sender.try_send(line).is_err())
                 {
                     streams.members.remove(&id);
                 }
@@ -66,7 +68,7 @@ pub(super) fn serve(listener: UnixListener) -> io::Result<()> {
             let groups = Arc::clone(&groups);
             tokio::spawn(async move {
                 if let Err(error) = serve_member(id, stream, &groups).await {
-                    tracing::debug!(%error, "a member's feed ended");
+                    tracing::debug!(%error, "a member's feed was closed");
                 }
             });
         }
@@ -94,9 +96,9 @@ async fn serve_member(
         group
     };
     let (sender, outgoing) = json_lines::channel();
-    drive(&group.streams, |it| {
-        it.members.insert(id, sender);
-        it.relay.subscribe(id);
+    update(&group.streams, |streams| {
+        streams.members.insert(id, sender);
+        streams.relay.subscribe(id);
     });
     let result = json_lines::exchange(
         stream,
@@ -104,14 +106,16 @@ async fn serve_member(
         MAX_REQUEST_BYTES,
         IDLE_TIMEOUT,
         |request| {
-            drive(&group.streams, |it| it.relay.handle_request(id, request));
+            update(&group.streams, |streams| {
+                streams.relay.handle_request(id, request)
+            });
             Ok(())
         },
     )
     .await;
-    drive(&group.streams, |it| {
-        it.members.remove(&id);
-        it.relay.unsubscribe(id);
+    update(&group.streams, |streams| {
+        streams.members.remove(&id);
+        streams.relay.unsubscribe(id);
     });
     result
 }
@@ -121,14 +125,14 @@ impl Group {
         let (streams, mut tasks) = (Arc::<Mutex<Streams>>::default(), JoinSet::new());
         let shared = Arc::clone(&streams);
         tasks.spawn(async move {
-            let operator = Operator::for_agent(Path::new(place::ENROLMENT_DIRECTORY));
-            reconnect(&name, || follow(&operator, &name, &shared)).await;
+            let operator = Operator::for_agent(Path::new(ENROLMENT_DIRECTORY));
+            reconnect(&name, || relay_subscription(&operator, &name, &shared)).await;
         });
         let shared = Arc::clone(&streams);
         tasks.spawn(async move {
             loop {
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-                drive(&shared, |it| it.relay.heartbeat());
+                update(&shared, |streams| streams.relay.heartbeat());
             }
         });
         Self {
@@ -138,12 +142,16 @@ impl Group {
     }
 }
 
-async fn follow(operator: &Operator, group: &str, streams: &Mutex<Streams>) -> io::Result<()> {
+async fn relay_subscription(
+    operator: &Operator,
+    group: &str,
+    streams: &Mutex<Streams>,
+) -> io::Result<()> {
     let stream = operator.subscribe(group).await.map_err(io::Error::other)?;
     let (sender, outgoing) = json_lines::channel();
-    drive(streams, |it| {
-        it.operator = Some(sender);
-        it.relay.handle_connect();
+    update(streams, |streams| {
+        streams.operator = Some(sender);
+        streams.relay.handle_connect();
     });
     json_lines::exchange(
         stream,
@@ -151,7 +159,7 @@ async fn follow(operator: &Operator, group: &str, streams: &Mutex<Streams>) -> i
         MAX_RESPONSE_BYTES,
         IDLE_TIMEOUT,
         |response| {
-            drive(streams, |it| it.relay.handle_response(response));
+            update(streams, |streams| streams.relay.handle_response(response));
             Ok(())
         },
     )

@@ -1,33 +1,45 @@
-//! Runs the program as the sidecar of a pod would, in the pod's network: what `kubectl getvpn` asks a sidecar, it asks so.
+//! The `inside` subcommand: runs this binary in a pod's network namespace, so that `kubectl getvpn`
+//! can query a member on the node in the same way as a sidecar.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use crds::pod as place;
+use crds::pod::{CONTROL_SOCKET_FILE, STATE_DIRECTORY};
 
-use super::members::Members;
-use super::netns::enter;
-use super::{Sandbox, control_socket};
+use super::error::NodeError;
+use super::{netns, state};
+use crate::agent_api::Sandbox;
 
-/// Becomes the program with these arguments, for the pod with this `metadata.uid`. Where a sidecar's control socket is named, that of
-/// its member is meant.
-/// Errors: What keeps it from that, in one line.
-pub fn run(uid: &str, arguments: &[String]) -> Result<(), String> {
-    let sandbox = find(uid).ok_or_else(|| {
-        format!("no pod with the UID {uid} has a member on this node, or it is only being created")
+/// Re-executes this binary with `arguments` for the pod with this UID. Returns only on failure.
+///
+/// An argument that is the path of a sidecar's control socket is replaced with that of the member.
+pub(crate) fn run(uid: &str, arguments: &[String]) -> Result<(), NodeError> {
+    let sandbox = newest_sandbox(uid).ok_or_else(|| NodeError::MemberNotFound {
+        uid: uid.to_owned(),
     })?;
-    enter(&sandbox.network)?;
-    let usual = format!("{}/{}", place::STATE_DIRECTORY, place::CONTROL_SOCKET_FILE);
-    let own = control_socket(&sandbox.id).display().to_string();
-    let arguments = arguments
-        .iter()
-        .map(|it| if *it == usual { &own } else { it });
+    netns::enter(&sandbox.netns)?;
+    let sidecar_socket = format!("{STATE_DIRECTORY}/{CONTROL_SOCKET_FILE}");
+    let member_socket = state::control_socket(&sandbox.id).display().to_string();
+    let arguments = arguments.iter().map(|argument| {
+        if *argument == sidecar_socket {
+            &member_socket
+        } else {
+            argument
+        }
+    });
     let error = Command::new("/proc/self/exe").args(arguments).exec();
-    Err(format!("cannot start: {error}"))
+    Err(NodeError::io("execute the command")(error))
 }
 
-/// The pod's network; the newest, if its node made another one.
-fn find(uid: &str) -> Option<Sandbox> {
-    let found = Members::recorded().filter(|it| it.pod.uid == uid);
-    found.max_by_key(|it| it.network.metadata().and_then(|it| it.modified()).ok())
+/// Returns the pod's newest sandbox. It has several if the container runtime recreated it.
+fn newest_sandbox(uid: &str) -> Option<Sandbox> {
+    state::sandboxes()
+        .filter(|sandbox| sandbox.pod.uid == uid)
+        .max_by_key(|sandbox| {
+            sandbox
+                .netns
+                .metadata()
+                .and_then(|file| file.modified())
+                .ok()
+        })
 }

@@ -1,148 +1,140 @@
-//! The plugin's place on the node: its program beside the other network plugins, and a configuration that comes before theirs.
+//! Installs the plugin's binary and a CNI configuration that sorts before the node's own.
 //!
-//! That is a copy of the one that would count, with our plugin at its end. Many a network plugin writes its own file again when the
-//! node starts, before the agent runs: an entry in there would be gone just when pods start.
+//! The configuration is a copy of the node's primary one with this plugin appended. Editing the
+//! primary file would not work: many CNI plugins rewrite it at boot, before the agent runs, so the
+//! entry would be missing just when pods start.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::plugin::{ANNOTATIONS, NAME};
+use super::cni::{PLUGIN_NAME, POD_ANNOTATIONS};
+use super::error::{CniConfigError, NodeError};
+use super::state::remove_file;
 
-/// Endings of the files that container runtimes read; the first file by name counts.
-const ENDINGS: [&str; 3] = ["conflist", "conf", "json"];
-/// Our file.
-const OWN: &str = "00-getvpn.conflist";
+/// Extensions of the files that container runtimes load. They use the first such file by name.
+const CONFIG_EXTENSIONS: [&str; 3] = ["conflist", "conf", "json"];
+const CONFIG_FILE: &str = "00-getvpn.conflist";
 
-/// Where a node's network plugins are.
-#[derive(Clone, Debug)]
-pub(super) struct Chain {
-    /// Directory of their configurations.
-    pub(super) configurations: PathBuf,
-    /// Directory of their programs.
-    pub(super) programs: PathBuf,
+/// The installer for a node's CNI directories.
+#[derive(Debug)]
+pub(super) struct Installer {
+    pub(super) config_directory: PathBuf,
+    pub(super) binary_directory: PathBuf,
 }
 
-impl Chain {
-    /// Puts program and configuration in their place, unless they are there. After a failure an earlier configuration stays.
-    pub(super) fn install(&self) -> Result<(), String> {
-        let original = self.original()?;
-        let text = fs::read(&original).map_err(|error| fault(&original, &error))?;
+impl Installer {
+    /// Installs the binary and the configuration unless they are up to date. After a failure, the
+    /// previously installed configuration remains.
+    pub(super) fn install(&self) -> Result<(), NodeError> {
+        let primary = self.primary_config()?;
+        let json = fs::read(&primary).map_err(NodeError::file(&primary))?;
         let entry = json!({
-            "type": NAME,
-            "capabilities": { ANNOTATIONS: true },
-            "copyOf": runtime::tls::fingerprint(&text),
+            "type": PLUGIN_NAME,
+            "capabilities": { POD_ANNOTATIONS: true },
+            "copyOf": runtime::tls::fingerprint(&json),
         });
-        let own = self.configurations.join(OWN);
-        let present = fs::read(&own).ok().and_then(|it| plugins(&it).ok());
-        // With whatever others have added to it since, as those of service meshes do.
-        if present.is_some_and(|(_, plugins)| plugins.contains(&entry)) {
-            return self.install_program();
+        let copy = self.config_directory.join(CONFIG_FILE);
+        // Keep an up-to-date copy, because service meshes and others may have added plugins to it.
+        // A missing or invalid copy is rewritten.
+        let installed = fs::read(&copy)
+            .ok()
+            .and_then(|json| split_config(&json).ok());
+        if installed.is_some_and(|(_, plugins)| plugins.contains(&entry)) {
+            return self.install_binary();
         }
-        let (mut list, mut plugins) = plugins(&text).map_err(|error| fault(&original, &error))?;
-        let is_multus = |it: &Value| {
-            it["type"]
-                .as_str()
-                .is_some_and(|it| it.starts_with("multus"))
-        };
-        if plugins.iter().any(is_multus) {
-            let cause = "Multus would take our copy for the network it calls; use sidecars";
-            return Err(fault(&original, &cause));
-        }
-        // The runtime finds the original's programs. Where they are missing, it would not find ours, and no pod would start.
-        // A symbolic link may lead out of the directory that this container sees.
-        let is_missing = |name: &&str| fs::symlink_metadata(self.programs.join(name)).is_err();
-        if let Some(name) = plugins
-            .iter()
-            .filter_map(|it| it["type"].as_str())
-            .find(is_missing)
-        {
-            let cause = format!(
-                "its plugin `{name}` is not in the directory `nodeAgent.networkPlugins`; set that to the runtime's CNI directory"
-            );
-            return Err(fault(&original, &cause));
-        }
-        self.install_program()?;
+        let (mut list, mut plugins) =
+            split_config(&json).map_err(|error| error.with_path(&primary))?;
+        self.validate(&plugins)
+            .map_err(|error| error.with_path(&primary))?;
+        self.install_binary()?;
         plugins.push(entry);
         list["plugins"] = plugins.into();
-        replace(&own, format!("{list:#}\n").as_bytes(), 0o600)
+        write_atomically(&copy, format!("{list:#}\n").as_bytes(), 0o600)
     }
 
-    fn install_program(&self) -> Result<(), String> {
-        let program =
-            fs::read("/proc/self/exe").map_err(|error| format!("own program: {error}"))?;
-        let place = self.programs.join(NAME);
-        if fs::read(&place).ok().as_ref() == Some(&program) {
+    /// Checks that this plugin can be chained after `plugins`.
+    fn validate(&self, plugins: &[Value]) -> Result<(), CniConfigError> {
+        let types = || plugins.iter().filter_map(|plugin| plugin["type"].as_str());
+        if types().any(|name| name.starts_with("multus")) {
+            return Err(CniConfigError::Multus);
+        }
+        // If the other binaries are missing, the runtime uses another directory. It would not find
+        // this plugin, and no pod would start. Symbolic links are not followed, because their
+        // targets may be outside this container's mounts.
+        match types().find(|name| fs::symlink_metadata(self.binary_directory.join(name)).is_err()) {
+            Some(name) => Err(CniConfigError::MissingBinary(name.to_owned())),
+            None => Ok(()),
+        }
+    }
+
+    fn install_binary(&self) -> Result<(), NodeError> {
+        let binary =
+            fs::read("/proc/self/exe").map_err(NodeError::io("read the agent's binary"))?;
+        let path = self.binary_directory.join(PLUGIN_NAME);
+        if fs::read(&path).is_ok_and(|installed| installed == binary) {
             return Ok(());
         }
-        replace(&place, &program, 0o755)
+        write_atomically(&path, &binary, 0o755)
     }
 
-    /// Returns whether our configuration is there now.
+    /// Returns whether the installed configuration exists.
     pub(super) fn is_configured(&self) -> bool {
-        self.configurations.join(OWN).exists()
+        self.config_directory.join(CONFIG_FILE).exists()
     }
 
-    /// Takes both away.
-    pub(super) fn remove(&self) -> Result<(), String> {
-        let own = [self.configurations.join(OWN), self.programs.join(NAME)];
-        own.iter().try_for_each(|path| match fs::remove_file(path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(fault(path, &error)),
-            _ => Ok(()),
-        })
+    /// Removes the configuration and the binary.
+    pub(super) fn remove(&self) -> Result<(), NodeError> {
+        remove_file(&self.config_directory.join(CONFIG_FILE))?;
+        remove_file(&self.binary_directory.join(PLUGIN_NAME))
     }
 
-    /// The file that would count without ours.
-    fn original(&self) -> Result<PathBuf, String> {
-        let directory = &self.configurations;
-        let own = directory.join(OWN);
-        let entries = fs::read_dir(directory).map_err(|error| fault(directory, &error))?;
-        let counts = |path: &PathBuf| {
-            let ending = path.extension().and_then(|it| it.to_str());
-            *path != own && ending.is_some_and(|ending| ENDINGS.contains(&ending))
+    /// Returns the path of the configuration that the runtime would use without getvpn.
+    fn primary_config(&self) -> Result<PathBuf, NodeError> {
+        let directory = &self.config_directory;
+        let copy = directory.join(CONFIG_FILE);
+        let paths: Vec<PathBuf> = fs::read_dir(directory)
+            .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect())
+            .map_err(NodeError::file(directory))?;
+        let is_candidate = |path: &PathBuf| {
+            let extension = path.extension().and_then(|extension| extension.to_str());
+            *path != copy
+                && extension.is_some_and(|extension| CONFIG_EXTENSIONS.contains(&extension))
         };
-        let paths = entries.flatten().map(|entry| entry.path());
-        match paths.filter(counts).min() {
-            Some(first) if first > own => Ok(first),
-            Some(first) => Err(fault(
-                &first,
-                &format!("comes before {OWN}; give it a later name"),
-            )),
-            None => Err(fault(directory, &"no network plugin is configured yet")),
+        match paths.into_iter().filter(is_candidate).min() {
+            Some(first) if first > copy => Ok(first),
+            Some(first) => Err(CniConfigError::SortsBefore(CONFIG_FILE).with_path(&first)),
+            None => Err(CniConfigError::NotFound.with_path(directory)),
         }
     }
 }
 
-/// A configuration as a list without its plugins, and these; also one that is for a single plugin.
-fn plugins(text: &[u8]) -> Result<(Value, Vec<Value>), String> {
-    let mut list: Value = serde_json::from_slice(text).map_err(|error| error.to_string())?;
-    if list["type"].is_string() {
-        let head = json!({ "cniVersion": list["cniVersion"], "name": list["name"] });
-        return Ok((head, vec![list]));
+/// Splits a configuration into its list-level fields and its plugins. A single-plugin configuration
+/// becomes a list of one. Both parts stay untyped, because third-party settings are only copied.
+fn split_config(json: &[u8]) -> Result<(Value, Vec<Value>), CniConfigError> {
+    let mut config: Value = serde_json::from_slice(json)?;
+    if config["type"].is_string() {
+        let list = json!({ "cniVersion": config["cniVersion"], "name": config["name"] });
+        return Ok((list, vec![config]));
     }
-    match list.get_mut("plugins").map(Value::take) {
-        Some(Value::Array(plugins)) => Ok((list, plugins)),
-        _ => Err("there is neither a `type` nor `plugins`".to_owned()),
+    match config.get_mut("plugins").map(Value::take) {
+        Some(Value::Array(plugins)) => Ok((config, plugins)),
+        _ => Err(CniConfigError::NoPlugins),
     }
 }
 
-/// Readers see the old file or the new one, never a part, also after a loss of power.
-fn replace(path: &Path, octets: &[u8], mode: u32) -> Result<(), String> {
-    // No runtime reads a file with this ending.
-    let mut new = path.as_os_str().to_owned();
-    new.push(".new");
-    let written = fs::write(&new, octets)
-        .and_then(|()| fs::set_permissions(&new, fs::Permissions::from_mode(mode)))
-        .and_then(|()| fs::File::open(&new)?.sync_all())
-        .and_then(|()| fs::rename(&new, path));
-    written.map_err(|error| fault(path, &error))
-}
-
-fn fault(path: &Path, error: &impl ToString) -> String {
-    format!("{}: {}", path.display(), error.to_string())
+/// Replaces a file so that readers never see partial content, even after a power failure.
+fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> Result<(), NodeError> {
+    // Container runtimes ignore files with this extension.
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".new");
+    fs::write(&temporary, bytes)
+        .and_then(|()| fs::set_permissions(&temporary, fs::Permissions::from_mode(mode)))
+        .and_then(|()| fs::File::open(&temporary)?.sync_all())
+        .and_then(|()| fs::rename(&temporary, path))
+        .map_err(NodeError::file(path))
 }
 
 #[cfg(test)]
@@ -150,90 +142,96 @@ mod tests {
     use super::*;
 
     struct Node {
-        _place: tempfile::TempDir,
-        chain: Chain,
+        _root: tempfile::TempDir,
+        installer: Installer,
     }
 
     impl Node {
         fn new() -> Self {
-            let place = tempfile::tempdir().expect("a directory");
-            let chain = Chain {
-                configurations: place.path().join("net.d"),
-                programs: place.path().join("bin"),
+            let root = tempfile::tempdir().expect("a directory");
+            let installer = Installer {
+                config_directory: root.path().join("net.d"),
+                binary_directory: root.path().join("bin"),
             };
-            for directory in [&chain.configurations, &chain.programs] {
-                fs::create_dir(directory).expect("made");
+            for directory in [&installer.config_directory, &installer.binary_directory] {
+                fs::create_dir(directory).expect("created");
             }
             for name in ["bridge", "portmap", "ptp"] {
-                fs::write(chain.programs.join(name), "").expect("written");
+                fs::write(installer.binary_directory.join(name), "").expect("written");
             }
             Self {
-                _place: place,
-                chain,
+                _root: root,
+                installer,
             }
         }
 
         fn write(&self, name: &str, content: &Value) {
-            let path = self.chain.configurations.join(name);
+            let path = self.installer.config_directory.join(name);
             fs::write(path, content.to_string()).expect("written");
         }
 
         fn read(&self, name: &str) -> Value {
-            let text = fs::read(self.chain.configurations.join(name)).expect("there");
-            serde_json::from_slice(&text).expect("JSON")
+            let json = fs::read(self.installer.config_directory.join(name)).expect("exists");
+            serde_json::from_slice(&json).expect("JSON")
         }
 
-        /// The plugins that a pod gets.
+        /// Returns the plugin types in the installed configuration.
         fn types(&self) -> String {
-            let own = self.read(OWN);
-            let plugins = own["plugins"].as_array().expect("a list").iter();
-            let types: Vec<&str> = plugins.filter_map(|it| it["type"].as_str()).collect();
+            let copy = self.read(CONFIG_FILE);
+            let plugins = copy["plugins"].as_array().expect("a list").iter();
+            let types: Vec<&str> = plugins
+                .filter_map(|plugin| plugin["type"].as_str())
+                .collect();
             types.join(" ")
         }
     }
 
     #[test]
-    fn the_copy_follows_the_configuration_that_would_count_and_leaves_that_alone() {
+    fn the_copy_tracks_the_primary_configuration_without_modifying_it() {
         let node = Node::new();
         let list =
             json!({ "name": "pods", "plugins": [{ "type": "bridge" }, { "type": "portmap" }] });
         for name in ["10-pods.conflist", "90-other.conflist", "00-a.txt"] {
             node.write(name, &list);
         }
-        node.chain.install().expect("installed");
+        node.installer.install().expect("installed");
         assert_eq!(node.types(), "bridge portmap getvpn");
-        let mut own = node.read(OWN);
-        assert_eq!(own["name"], "pods");
-        assert_eq!(own["plugins"][2]["capabilities"][ANNOTATIONS], true);
-        let program = fs::metadata(node.chain.programs.join("getvpn")).expect("there");
-        assert_eq!(program.permissions().mode() & 0o777, 0o755);
+        let mut copy = node.read(CONFIG_FILE);
+        assert_eq!(copy["name"], "pods");
+        assert_eq!(copy["plugins"][2]["capabilities"][POD_ANNOTATIONS], true);
+        let binary = fs::metadata(node.installer.binary_directory.join("getvpn")).expect("exists");
+        assert_eq!(binary.permissions().mode() & 0o777, 0o755);
 
-        let plugins = own["plugins"].as_array_mut().expect("a list");
+        let plugins = copy["plugins"].as_array_mut().expect("a list");
         plugins.push(json!({ "type": "mesh" }));
-        node.write(OWN, &own);
-        node.chain.install().expect("installed");
+        node.write(CONFIG_FILE, &copy);
+        node.installer.install().expect("installed");
         assert_eq!(node.types(), "bridge portmap getvpn mesh");
 
-        let alone = json!({ "cniVersion": "0.4.0", "name": "new", "type": "ptp" });
-        node.write("05-alone.conf", &alone);
-        node.chain.install().expect("installed");
+        let single = json!({ "cniVersion": "0.4.0", "name": "new", "type": "ptp" });
+        node.write("05-single.conf", &single);
+        node.installer.install().expect("installed");
         assert_eq!(node.types(), "ptp getvpn");
-        assert_eq!(node.read(OWN)["cniVersion"], "0.4.0");
+        assert_eq!(node.read(CONFIG_FILE)["cniVersion"], "0.4.0");
 
-        node.chain.remove().expect("removed");
+        node.installer.remove().expect("removed");
         assert_eq!(node.read("10-pods.conflist"), list);
-        let left = |directory| fs::read_dir(directory).expect("there").count();
-        assert_eq!(left(&node.chain.programs), 3);
-        assert_eq!(left(&node.chain.configurations), 4);
+        let count = |directory| fs::read_dir(directory).expect("exists").count();
+        assert_eq!(count(&node.installer.binary_directory), 3);
+        assert_eq!(count(&node.installer.config_directory), 4);
     }
 
     #[test]
-    fn what_cannot_be_followed_is_named_and_the_copy_stays() {
+    fn an_unsupported_configuration_is_reported_and_the_copy_is_kept() {
         let node = Node::new();
-        let refused = node.chain.install().expect_err("no plugin yet");
-        assert!(refused.contains("no network plugin"), "{refused}");
+        let error = node
+            .installer
+            .install()
+            .expect_err("no plugin yet")
+            .to_string();
+        assert!(error.contains("no network plugin"), "{error}");
         node.write("10-pods.conf", &json!({ "type": "bridge" }));
-        node.chain.install().expect("installed");
+        node.installer.install().expect("installed");
         for (name, content, cause) in [
             ("05-empty.conflist", json!([]), "neither"),
             (
@@ -245,11 +243,12 @@ mod tests {
             ("00-a.conf", json!({ "type": "ptp" }), "a later name"),
         ] {
             node.write(name, &content);
-            let refused = node.chain.install().expect_err("refused");
-            assert!(
-                refused.contains(name) && refused.contains(cause),
-                "{refused}"
-            );
+            let error = node
+                .installer
+                .install()
+                .expect_err("unsupported")
+                .to_string();
+            assert!(error.contains(name) && error.contains(cause), "{error}");
             assert_eq!(node.types(), "bridge getvpn");
         }
     }

@@ -1,229 +1,277 @@
-//! One member of the node: a process in the network of its pod, started again when it ends.
+//! Supervises one member process in its pod's network namespace, as directed by a [`Lifecycle`].
 
-use std::fs;
-use std::io::{BufRead, BufReader, PipeReader, Write};
-use std::path::Path;
-use std::process::{Child, Command};
+use std::io::{self, BufRead, BufReader, PipeReader};
+use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex};
-use std::thread::JoinHandle;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crds::pod as place;
+use crds::pod;
+use gm_core::node::{Lifecycle, StartAction, StopAction};
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use runtime::lock;
-use serde_json::Value;
+use runtime::{lock, tell};
+use serde::Deserialize;
 
-use super::netns::enter;
-use super::{Answer, Sandbox, control_socket, member_directories};
+use super::error::NodeError;
+use super::netns;
+use super::state::{control_socket, member_directory, save_sandbox};
+use crate::agent_api::Sandbox;
 use crate::control::client;
 use crate::pod::WAS_RUNNING;
-use crate::pod::probe::{Probe, ask};
-use crate::privileges;
+use crate::pod::probe::{self, Probe};
+use crate::{messages, privileges};
 
-/// File with what the member is made of.
-const RECORD: &str = "sandbox.json";
-/// How long a pod may wait for keys before it is told why there are none.
-pub(super) const KEYS: Duration = Duration::from_secs(60);
-/// How often it is looked whether there are keys.
-const LOOK: Duration = Duration::from_millis(20);
-/// Pause before an ended member is started again.
-const PAUSE: Duration = Duration::from_secs(1);
-/// How long a member may take to say goodbye.
-const GOODBYE: Duration = Duration::from_secs(3);
+/// Interval for polling whether a member has keys or has exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A member under way.
-pub(super) struct Member {
-    pub(super) progress: Progress,
+/// The thread that keeps a member running.
+pub(super) struct Supervisor {
+    pub(super) member: Arc<Member>,
     thread: JoinHandle<()>,
 }
 
-/// How far a member is.
-#[derive(Clone)]
-pub(super) struct Progress {
-    id: String,
-    state: Arc<(Mutex<State>, Condvar)>,
+/// A member, shared between its supervisor and the threads that wait for it.
+pub(super) struct Member {
+    sandbox: Sandbox,
+    state: Mutex<State>,
+    /// Interrupts the restart backoff.
+    retired: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    process: Option<i32>,
-    ends: bool,
-    /// Why it is not even started.
-    fault: Option<String>,
-    /// What it said last that keeps it from its work.
-    problem: Option<String>,
+    lifecycle: Lifecycle,
+    /// The error that made the supervisor give up before it spawned a process.
+    setup_error: Option<Arc<NodeError>>,
+    /// The latest [`LogLine::problem`].
+    last_problem: Option<String>,
 }
 
-/// What the directory of a member says.
-pub(super) fn recorded(directory: &Path) -> Option<Sandbox> {
-    let text = fs::read_to_string(directory.join(RECORD)).ok()?;
-    serde_json::from_str(&text).ok()
+/// A log line in which a member reports why it cannot work.
+#[derive(Deserialize)]
+struct LogLine {
+    problem: String,
+}
+
+impl Supervisor {
+    /// Saves the sandbox and starts its member.
+    pub(super) fn start(sandbox: Sandbox) -> Result<Self, NodeError> {
+        save_sandbox(&member_directory(&sandbox.id), &sandbox)?;
+        let member = Arc::new(Member {
+            sandbox,
+            state: Mutex::default(),
+            retired: Condvar::new(),
+        });
+        let shared = Arc::clone(&member);
+        let thread = thread::Builder::new()
+            .spawn(move || {
+                if shared.enter_sandbox() {
+                    shared.supervise(member_command);
+                }
+            })
+            .map_err(NodeError::io("spawn a thread"))?;
+        Ok(Self { member, thread })
+    }
+
+    /// Stops the process. Its firewall rules remain until the network namespace is deleted.
+    pub(super) fn stop(self) {
+        let pod = &self.member.sandbox.pod;
+        self.member.retire();
+        loop {
+            // Signal under the lock, so that the process is not reaped and its PID reused first.
+            let mut state = lock(&self.member.state);
+            let (pid, signal) = match state.lifecycle.poll_stop(Instant::now()) {
+                StopAction::Terminate(pid) => (pid, Signal::SIGTERM),
+                StopAction::Kill(pid) => (pid, Signal::SIGKILL),
+                StopAction::Wait => {
+                    drop(state);
+                    thread::sleep(POLL_INTERVAL);
+                    continue;
+                }
+                StopAction::Done => break,
+            };
+            if let Err(error) = kill(Pid::from_raw(pid), signal) {
+                tell!(&messages::NODE_MEMBER_STOP_FAILED, %pod, %signal, %error);
+            }
+        }
+        if self.thread.join().is_err() {
+            let error = NodeError::Panicked("supervisor");
+            tell!(&messages::NODE_MEMBER_STOP_FAILED, %pod, %error);
+        }
+    }
 }
 
 impl Member {
-    /// Starts the member of a pod, and remembers it.
-    pub(super) fn start(sandbox: Sandbox) -> Result<Self, String> {
-        let directory = member_directories().join(&sandbox.id);
-        if recorded(&directory).as_ref() != Some(&sandbox) {
-            let made = crate::private_directory(&directory);
-            let record = serde_json::to_vec(&sandbox).map_err(|error| error.to_string())?;
-            made.and_then(|()| fs::write(directory.join(RECORD), record))
-                .map_err(|error| format!("{}: {error}", directory.display()))?;
-        }
-        let progress = Progress {
-            id: sandbox.id.clone(),
-            state: Arc::default(),
-        };
-        let state = Arc::clone(&progress.state);
-        let thread = std::thread::spawn(move || watch_over(&sandbox, &directory, &state));
-        Ok(Self { progress, thread })
-    }
-
-    /// Lets the process run, and starts no other.
+    /// Disables restarts and leaves the current process running.
     pub(super) fn retire(&self) {
-        let (state, changed) = &*self.progress.state;
-        lock(state).ends = true;
-        changed.notify_all();
+        lock(&self.state).lifecycle.retire();
+        self.retired.notify_all();
     }
 
-    /// Ends the process. The firewall rules stay as long as the pod's network.
-    pub(super) fn end(self) {
-        self.retire();
-        let signal = |signal| {
-            if let Some(process) = lock(&self.progress.state.0).process {
-                let _ = kill(Pid::from_raw(process), signal);
-            }
-        };
-        signal(Signal::SIGTERM);
-        let deadline = Instant::now() + GOODBYE;
-        while !self.thread.is_finished() && Instant::now() < deadline {
-            std::thread::sleep(LOOK);
-        }
-        signal(Signal::SIGKILL);
-        let _ = self.thread.join();
-    }
-}
-
-impl Progress {
-    /// Waits until it holds keys.
-    /// Errors: What it waits for, when that takes too long.
-    pub(super) fn wait_for_keys(&self, deadline: Instant) -> Answer {
+    /// Blocks until the member has keys. After `deadline`, fails with the reason why it has none.
+    pub(super) fn wait_for_keys(&self, deadline: Instant) -> Result<(), NodeError> {
+        let socket = control_socket(&self.sandbox.id);
         loop {
-            // That of the agent before may still answer.
-            let answering = client::listening_process(&control_socket(&self.id));
-            let is_ours = answering.is_some() && answering == lock(&self.state.0).process;
-            let missing = match is_ours.then(|| check(&self.id)) {
+            // The previous agent's member may still be listening on the socket.
+            let is_ours = client::listening_process(&socket)
+                .is_some_and(|pid| lock(&self.state).lifecycle.owns(pid));
+            let reason = match is_ours.then(|| probe::ask(Probe::Ready, &socket)) {
                 Some(Ok(())) => return Ok(()),
-                Some(Err(missing)) => missing,
+                Some(Err(reason)) => reason,
                 None => "it is not enrolled".to_owned(),
             };
-            let state = lock(&self.state.0);
-            if let Some(fault) = &state.fault {
-                return Err(fault.clone());
+            let state = lock(&self.state);
+            if let Some(error) = &state.setup_error {
+                return Err(Arc::clone(error).into());
             }
-            if state.ends || Instant::now() > deadline {
-                let problem = state.problem.as_ref().unwrap_or(&missing);
-                return Err(format!("the pod's member has no keys: {problem}"));
+            if state.lifecycle.is_retired() || Instant::now() > deadline {
+                let reason = state.last_problem.clone().unwrap_or(reason);
+                return Err(NodeError::NoKeys { reason });
             }
             drop(state);
-            std::thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
     }
-}
 
-/// Whether a member holds keys.
-pub(super) fn check(id: &str) -> Answer {
-    ask(Probe::Ready, &control_socket(id))
-}
-
-/// Keeps the member running until it is to end. The thread, and what it starts, is in the pod's network and has no privilege that a
-/// sidecar has not.
-fn watch_over(sandbox: &Sandbox, directory: &Path, (state, changed): &(Mutex<State>, Condvar)) {
-    if let Err(fault) = enter(&sandbox.network).and_then(|()| reduce_privileges()) {
-        tracing::error!(pod = %sandbox.pod, fault, "cannot enter the network of a pod");
-        lock(state).fault = Some(fault);
-        return;
+    /// Moves this thread into the pod's network namespace and reduces its privileges to those of a
+    /// sidecar. Child processes inherit both. Returns whether it succeeded.
+    fn enter_sandbox(&self) -> bool {
+        let Err(error) = netns::enter(&self.sandbox.netns).and_then(|()| drop_privileges()) else {
+            return true;
+        };
+        tell!(&messages::NODE_SANDBOX_FAILED, pod = %self.sandbox.pod, %error);
+        lock(&self.state).setup_error = Some(Arc::new(error));
+        false
     }
-    loop {
-        let mut now = lock(state);
-        if now.ends {
-            return;
-        }
-        let started = start(sandbox, directory);
-        now.process = started
-            .as_ref()
-            .ok()
-            .map(|(child, _)| child.id().cast_signed());
-        drop(now);
-        match started {
-            Ok((mut child, log)) => {
-                hand_on(&sandbox.pod.to_string(), log, state);
-                // It stays a zombie, and its number is no other process's, until here.
-                let mut now = lock(state);
-                let ended = child.wait();
-                now.process = None;
-                if !now.ends {
-                    let ended = ended.map(|it| it.to_string()).unwrap_or_default();
-                    tracing::warn!(pod = %sandbox.pod, ended, "a member ended; starting it again");
-                }
+
+    /// Runs and restarts `command` until the member is retired and its process has exited.
+    fn supervise(&self, command: impl Fn(&Sandbox) -> Command) {
+        loop {
+            // Spawn under the lock, so that `Supervisor::stop` cannot miss a new process.
+            let mut state = lock(&self.state);
+            match state.lifecycle.poll_start(Instant::now()) {
+                StartAction::Done => return,
+                StartAction::Backoff(delay) => drop(self.retired.wait_timeout(state, delay)),
+                StartAction::Spawn => match spawn_with_log(command(&self.sandbox)) {
+                    Ok((child, log)) => {
+                        state.lifecycle.handle_spawn(child.id().cast_signed());
+                        drop(state);
+                        self.forward_log(log);
+                        self.reap(child);
+                    }
+                    Err(error) => {
+                        state.lifecycle.handle_exit(Instant::now());
+                        tell!(&messages::NODE_MEMBER_START_FAILED, pod = %self.sandbox.pod, %error);
+                    }
+                },
             }
-            Err(error) => tracing::error!(pod = %sandbox.pod, %error, "cannot start a member"),
         }
-        let now = lock(state);
-        if !now.ends {
-            drop(changed.wait_timeout(now, PAUSE));
+    }
+
+    /// Reaps an exited process. Until then it is a zombie, so its PID cannot be reused.
+    fn reap(&self, mut child: Child) {
+        let mut state = lock(&self.state);
+        let status = child.wait();
+        state.lifecycle.handle_exit(Instant::now());
+        if !state.lifecycle.is_retired() {
+            let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
+            tell!(&messages::NODE_MEMBER_EXITED, pod = %self.sandbox.pod, status);
+        }
+    }
+
+    /// Copies the member's log to stderr, labelled with its pod, until the process exits.
+    fn forward_log(&self, log: PipeReader) {
+        let pod = &self.sandbox.pod;
+        for line in BufReader::new(log).split(b'\n') {
+            let line = match &line {
+                Ok(bytes) => String::from_utf8_lossy(bytes),
+                Err(error) => return tracing::debug!(%pod, %error, "cannot read a member's log"),
+            };
+            if let Ok(LogLine { problem }) = serde_json::from_str(&line) {
+                lock(&self.state).last_problem = Some(problem);
+            }
+            let line = match line.strip_prefix('{') {
+                Some(rest) => format!("{{\"member\":\"{pod}\",{rest}"),
+                None => format!("{pod}: {line}"),
+            };
+            runtime::complain!("{line}");
         }
     }
 }
 
-/// Gives up what a sidecar has not.
-fn reduce_privileges() -> Result<(), String> {
-    privileges::reduce().map_err(|error| error.to_string())?;
-    // Else the next program would have again what was given up.
-    prctl::set_no_new_privs().map_err(|error| error.to_string())
+/// Checks that the member of sandbox `id` has keys.
+pub(super) fn check_keys(id: &str) -> Result<(), NodeError> {
+    probe::ask(Probe::Ready, &control_socket(id)).map_err(|reason| NodeError::NoKeys { reason })
 }
 
-fn start(sandbox: &Sandbox, directory: &Path) -> std::io::Result<(Child, PipeReader)> {
-    let (log, end) = std::io::pipe()?;
-    let addresses = sandbox.addresses.iter().map(ToString::to_string);
-    let path = std::env::var_os("PATH").unwrap_or_default();
+fn drop_privileges() -> Result<(), NodeError> {
+    privileges::reduce()?;
+    // Without `no_new_privs`, `execve` would restore the dropped capabilities.
+    prctl::set_no_new_privs().map_err(NodeError::io("set no_new_privs"))
+}
+
+fn member_command(sandbox: &Sandbox) -> Command {
+    let addresses: Vec<_> = sandbox.addresses.iter().map(ToString::to_string).collect();
     let mut command = Command::new("/proc/self/exe");
     command
-        .args(place::ARGUMENTS)
+        .args(pod::ARGUMENTS)
         .env_clear()
-        .env("PATH", path)
-        .env(place::POD_NAME, &sandbox.pod.name)
-        .env(place::POD_NAMESPACE, &sandbox.pod.namespace)
-        .env(place::POD_UID, &sandbox.pod.uid)
-        .env(
-            place::POD_ADDRESSES,
-            addresses.collect::<Vec<_>>().join(","),
-        )
-        .env(place::STATE, directory)
-        .env(place::INTERFACES, sandbox.member.interfaces.join(","))
-        .env(place::FAILURE_MODE, sandbox.member.failure_mode.word())
+        .env("PATH", std::env::var_os("PATH").unwrap_or_default())
+        .env(pod::POD_NAME, &sandbox.pod.name)
+        .env(pod::POD_NAMESPACE, &sandbox.pod.namespace)
+        .env(pod::POD_UID, &sandbox.pod.uid)
+        .env(pod::POD_ADDRESSES, addresses.join(","))
+        .env(pod::STATE, member_directory(&sandbox.id))
+        .env(pod::INTERFACES, sandbox.member.interfaces.join(","))
+        .env(pod::FAILURE_MODE, sandbox.member.failure_mode.word())
         .envs(sandbox.was_running.then_some((WAS_RUNNING, "true")))
         .env("GETVPN_LOG", &sandbox.member.log)
-        .env("GETVPN_LOG_FORMAT", "json")
-        .stdin(std::process::Stdio::null())
-        .stdout(end.try_clone()?)
-        .stderr(end);
-    Ok((command.spawn()?, log))
+        .env("GETVPN_LOG_FORMAT", "json");
+    command
 }
 
-/// Writes what a member logs among the agent's own lines, with its pod, until the member ends.
-fn hand_on(pod: &str, log: PipeReader, state: &Mutex<State>) {
-    for line in BufReader::new(log).lines().map_while(Result::ok) {
-        let said: Value = serde_json::from_str(&line).unwrap_or_default();
-        if let Some(problem) = said["problem"].as_str() {
-            lock(state).problem = Some(problem.to_owned());
+/// Spawns a process with stdout and stderr on one pipe. Consumes `command`, which would otherwise
+/// keep the pipe open after the process exits.
+fn spawn_with_log(mut command: Command) -> io::Result<(Child, PipeReader)> {
+    let (reader, writer) = io::pipe()?;
+    command
+        .stdin(Stdio::null())
+        .stdout(writer.try_clone()?)
+        .stderr(writer);
+    Ok((command.spawn()?, reader))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent_api::tests::RELEASED_SANDBOX;
+
+    #[test]
+    fn a_process_is_restarted_after_it_exits_and_reaped_when_stopped() {
+        // Exits on its first run. On its second, logs invalid UTF-8 and a problem, then blocks.
+        const SCRIPT: &str = r#"test -e ran || exec touch ran; printf '\377\n{"problem":"restarted"}\n'; exec sleep 600"#;
+        let directory = tempfile::tempdir().expect("a directory");
+        let member = Arc::new(Member {
+            sandbox: serde_json::from_str(RELEASED_SANDBOX).expect("a sandbox"),
+            state: Mutex::default(),
+            retired: Condvar::new(),
+        });
+        let shared = Arc::clone(&member);
+        let thread = thread::spawn(move || {
+            shared.supervise(|_| {
+                let mut command = Command::new("sh");
+                command.args(["-c", SCRIPT]).current_dir(&directory);
+                command
+            });
+        });
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while lock(&member.state).last_problem.is_none() && Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
         }
-        let line = match line.strip_prefix('{') {
-            Some(rest) => format!("{{\"member\":\"{pod}\",{rest}"),
-            None => format!("{pod}: {line}"),
-        };
-        let _ = writeln!(std::io::stderr(), "{line}");
+        let problem = lock(&member.state).last_problem.clone();
+        Supervisor { member, thread }.stop();
+        assert_eq!(problem.as_deref(), Some("restarted"));
     }
 }

@@ -1,157 +1,155 @@
-//! All members of a node: those that start, those that go, and those of the agent before.
+//! The set of members on a node, including their takeover from a previous agent.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::net::SocketAddr;
-use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use crds::node_member::PodName;
-use crds::pod as place;
-use runtime::lock;
+use crds::pod::{MEMBER_NAME, TUN_NAME};
+use gm_core::node::Takeover;
+use runtime::{lock, tell};
 
-use super::member::{self, KEYS, Member, Progress};
-use super::{Sandbox, member_directories, netns};
+use super::error::NodeError;
+use super::member::{Member, Supervisor};
+use super::{netns, state};
+use crate::agent_api::Sandbox;
 use crate::config::NetworkConfig;
 use crate::netfilter::tracked::{Connection, Tracked};
-use crate::open_connections;
+use crate::{messages, open_connections};
 
-/// Members of the agent before that are replaced at the same time: each waits for a processor while its pod's rules are changed.
-const AT_ONCE: usize = 4;
-/// How long one of them holds up the next.
-const TURN: Duration = Duration::from_secs(2);
-
-/// What all threads of an agent share.
+/// The members that this agent runs.
 #[derive(Default)]
-pub(super) struct Members(Mutex<State>);
+pub(super) struct Members(Mutex<Inner>);
 
 #[derive(Default)]
-struct State {
-    /// By the name of their sandbox.
-    all: BTreeMap<String, Member>,
-    /// Whether none may start any more: the agent ends, or the next one does the work.
+struct Inner {
+    /// Supervisors by sandbox ID.
+    supervisors: BTreeMap<String, Supervisor>,
+    /// Whether starts are disabled, because the agent is stopping or has been replaced.
     is_closed: bool,
 }
 
 impl Members {
-    /// Starts a member, unless it runs.
-    pub(super) fn add(&self, sandbox: Sandbox) -> Result<Progress, String> {
-        // Under the lock: the next agent finds all of them.
-        let mut state = lock(&self.0);
-        if state.is_closed {
-            return Err("the agent of this node is being replaced".to_owned());
+    /// Returns the member of a sandbox, starting it if necessary.
+    pub(super) fn add(&self, sandbox: Sandbox) -> Result<Arc<Member>, NodeError> {
+        // Save the sandbox under the lock, so that the next agent finds every member after `close`.
+        let mut inner = lock(&self.0);
+        if inner.is_closed {
+            return Err(NodeError::Closed);
         }
         let id = sandbox.id.clone();
-        if let Some(member) = state.all.get(&id) {
-            return Ok(member.progress.clone());
+        if let Some(supervisor) = inner.supervisors.get(&id) {
+            return Ok(Arc::clone(&supervisor.member));
         }
-        let member = Member::start(sandbox)?;
-        Ok(state.all.entry(id).or_insert(member).progress.clone())
+        let supervisor = Supervisor::start(sandbox)?;
+        let member = Arc::clone(&supervisor.member);
+        inner.supervisors.insert(id, supervisor);
+        Ok(member)
     }
 
-    /// Ends the member of a network that goes.
+    /// Stops the member of a sandbox that is being deleted, and deletes its state.
     pub(super) fn remove(&self, id: &str) {
-        self.end(id);
-        let _ = fs::remove_dir_all(member_directories().join(id));
+        self.stop(id);
+        state::remove_member(id);
     }
 
-    fn end(&self, id: &str) {
-        // Not while the lock is held: others start meanwhile.
-        let member = lock(&self.0).all.remove(id);
-        if let Some(member) = member {
-            member.end();
+    fn stop(&self, id: &str) {
+        // Release the lock first, so that other members can start while this one stops.
+        let supervisor = lock(&self.0).supervisors.remove(id);
+        if let Some(supervisor) = supervisor {
+            supervisor.stop();
         }
     }
 
-    /// Ends the member of a pod that goes on, and takes its rules away: the pod is unencrypted from now on. After a failure the
-    /// pod still counts as [`Self::recorded`].
-    pub(super) fn dismiss(&self, pod: &PodName) -> Result<(), String> {
-        for sandbox in Self::recorded().filter(|it| it.pod == *pod) {
-            self.end(&sandbox.id);
-            netns::within(&sandbox.network, || {
+    /// Stops the member of a running pod and removes its firewall rules and routes, which leaves
+    /// the pod's traffic unencrypted. After a failure, the pod remains in [`state::sandboxes`].
+    pub(super) fn unprotect(&self, pod: &PodName) -> Result<(), NodeError> {
+        for sandbox in state::sandboxes().filter(|sandbox| sandbox.pod == *pod) {
+            self.stop(&sandbox.id);
+            netns::run_in(&sandbox.netns, || {
                 let routing = NetworkConfig::default();
-                let removed = crate::cleanup::remove(place::MEMBER_NAME, &routing, place::TUN_NAME);
-                let executor = crate::executor().map_err(|error| error.to_string())?;
-                executor.block_on(removed).map_err(|it| it.to_string())
+                crate::executor()
+                    .map_err(NodeError::io("create an async runtime"))?
+                    .block_on(crate::cleanup::remove(MEMBER_NAME, &routing, TUN_NAME))
+                    .map_err(|error| NodeError::Cleanup(Box::new(error)))
             })?;
             self.remove(&sandbox.id);
         }
         Ok(())
     }
 
-    /// Runs [`open_connections::adopt`] for a pod. Its member has no access to the node's network.
-    pub(super) fn adopt_connections(
-        uid: &str,
-        services: &BTreeSet<SocketAddr>,
-    ) -> Result<Vec<Connection>, String> {
-        let sandbox = Self::recorded().find(|it| it.pod.uid == uid && it.network.exists());
-        let sandbox = sandbox.ok_or("the pod has no member on this node")?;
-        let node = Tracked::open().map_err(|error| error.to_string())?;
-        netns::within(&sandbox.network, || {
-            open_connections::adopt(&node, &sandbox.addresses, services)
-                .map_err(|error| error.to_string())
-        })
-    }
-
-    /// The sandboxes that have a member, or had one when the agent before ended.
-    pub(super) fn recorded() -> impl Iterator<Item = Sandbox> {
-        let entries = fs::read_dir(member_directories()).into_iter().flatten();
-        entries.filter_map(|entry| member::recorded(&entry.ok()?.path()))
-    }
-
-    /// Removes the members of networks that went without a word to us. A member would keep its network alive.
+    /// Removes members whose sandbox was deleted without a request to the agent. Their processes
+    /// would keep the network namespace alive.
     pub(super) fn remove_orphans(&self) {
-        for sandbox in Self::recorded().filter(|it| !it.network.exists()) {
+        for sandbox in state::sandboxes().filter(|sandbox| !sandbox.netns.exists()) {
             self.remove(&sandbox.id);
         }
     }
 
-    /// Starts the members that an earlier agent of the node ran. Where these still run, it returns when they are replaced, or
-    /// that has taken too long.
-    pub(super) fn take_over(&self, still_run: bool) {
+    /// Starts a member for each sandbox of the previous agent. If that agent is still running,
+    /// blocks until its members are replaced or the takeover times out.
+    pub(super) fn take_over(&self, has_predecessor: bool) {
         self.remove_orphans();
-        let deadline = Instant::now() + KEYS;
-        let mut started: Vec<Progress> = Vec::new();
-        for sandbox in Self::recorded() {
-            if let Some(earlier) = started.iter().rev().nth(AT_ONCE - 1)
-                && still_run
+        let mut takeover = Takeover::<Arc<Member>>::new(Instant::now(), has_predecessor);
+        for sandbox in state::sandboxes() {
+            if let Some((member, deadline)) = takeover.blocker(Instant::now())
+                && let Err(error) = member.wait_for_keys(deadline)
             {
-                let _ = earlier.wait_for_keys(deadline.min(Instant::now() + TURN));
+                tracing::debug!(%error, "continuing the takeover with the next member");
             }
-            let pod = sandbox.pod.to_string();
+            let pod = sandbox.pod.clone();
             match self.add(sandbox) {
-                Ok(progress) => started.push(progress),
-                Err(fault) => {
-                    tracing::error!(pod, fault, "cannot start the member of a running pod");
-                }
+                Ok(member) => takeover.handle_start(member),
+                Err(error) => tell!(&messages::NODE_MEMBER_START_FAILED, %pod, %error),
             }
         }
-        if still_run {
-            let replaced = started.iter().map(|it| it.wait_for_keys(deadline));
-            let without_keys = replaced.filter(Result::is_err).count();
+        if let Some((started, deadline)) = takeover.finish() {
+            let results = started.iter().map(|member| member.wait_for_keys(deadline));
+            let without_keys = results.filter(Result::is_err).count();
             let members = started.len();
             tracing::info!(members, without_keys, "took over from the previous agent");
         }
     }
 
-    /// Starts no member any more, and none again. Those that run go on.
+    /// Disables starts and restarts. Running members keep running.
     pub(super) fn close(&self) {
-        let mut state = lock(&self.0);
-        state.is_closed = true;
-        state.all.values().for_each(Member::retire);
+        let mut inner = lock(&self.0);
+        inner.is_closed = true;
+        for supervisor in inner.supervisors.values() {
+            supervisor.member.retire();
+        }
     }
 
     pub(super) fn is_closed(&self) -> bool {
         lock(&self.0).is_closed
     }
 
-    pub(super) fn end_all(&self) {
+    /// Stops all members in parallel and keeps their state for the next agent.
+    pub(super) fn stop_all(&self) {
         self.close();
-        let all = std::mem::take(&mut lock(&self.0).all);
+        let supervisors = std::mem::take(&mut lock(&self.0).supervisors);
         std::thread::scope(|scope| {
-            for member in all.into_values() {
-                scope.spawn(|| member.end());
+            for supervisor in supervisors.into_values() {
+                scope.spawn(|| supervisor.stop());
             }
         });
     }
+}
+
+/// Runs [`open_connections::adopt`] for a pod, whose member cannot read the node's conntrack table.
+pub(super) fn adopt_connections(
+    uid: &str,
+    services: &BTreeSet<SocketAddr>,
+) -> Result<Vec<Connection>, NodeError> {
+    let sandbox = state::sandboxes()
+        .find(|sandbox| sandbox.pod.uid == uid && sandbox.netns.exists())
+        .ok_or_else(|| NodeError::MemberNotFound {
+            uid: uid.to_owned(),
+        })?;
+    let node = Tracked::open().map_err(NodeError::io("open the node's conntrack table"))?;
+    netns::run_in(&sandbox.netns, || {
+        open_connections::adopt(&node, &sandbox.addresses, services)
+            .map_err(NodeError::io("adopt conntrack entries"))
+    })
 }

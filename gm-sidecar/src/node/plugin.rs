@@ -1,194 +1,267 @@
-//! The network plugin (CNI specification 1.1.0): the last in the chain of each pod's network.
+//! The CNI plugin, which is chained after the node's own plugins.
 //!
-//! Pods without the webhook's annotation pass, whatever else is wrong here. Pods with it start when their member holds keys.
+//! A pod with the webhook's annotation starts once its member has keys. Other pods start regardless
+//! of the agent and its state files.
 
-use std::io::{Read, Write};
-use std::net::IpAddr;
-use std::path::Path;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crds::node_member::{ANNOTATION, PodName};
-use serde_json::{Value, json};
+use crds::node_member::PodName;
 
-use super::{Request, Sandbox, ask, member_directories, netns};
+use super::cni::{
+    CniCommand, CniConfig, CniError, CniOutput, CniResult, LATEST_VERSION, PLUGIN_NAME,
+    SUPPORTED_VERSIONS,
+};
+use super::{netns, state};
+use crate::agent_api::{self, Request, Sandbox};
 
-/// Name of the plugin and of its program.
-pub(super) const NAME: &str = "getvpn";
-/// Under this key of `runtimeConfig` containerd and CRI-O give the annotations of a pod, to plugins with this capability.
-pub(super) const ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
-/// Versions of the specification in which the results of other plugins are handed on as they came.
-const VERSIONS: [&str; 5] = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
-/// How long the agent may take: longer than it waits for keys, and shorter than the kubelet waits for a pod.
-const PATIENCE: Duration = Duration::from_secs(100);
-/// The code of an error of our own.
-const FAILED: u32 = 100;
+/// Timeout for the agent's response. It is longer than the agent's wait for keys and shorter than
+/// the kubelet's wait for a sandbox.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(100);
 
-/// Whether this process was started as the plugin.
-pub fn is_called() -> bool {
-    let program = std::env::args_os().next();
-    let name = program.as_deref().and_then(|it| Path::new(it).file_name());
-    name.is_some_and(|name| name == NAME) && std::env::var_os("CNI_COMMAND").is_some()
+/// The `CNI_*` environment variables. An unset variable is empty.
+#[derive(Default)]
+struct Environment {
+    command: String,
+    netns: PathBuf,
+    args: String,
 }
 
-/// Does what the container runtime asks for.
-pub fn main() -> ExitCode {
-    let mut text = String::new();
-    let _ = std::io::stdin().read_to_string(&mut text);
-    let network: Value = serde_json::from_str(&text).unwrap_or_default();
-    let outcome = act(&network, |name| std::env::var(name).unwrap_or_default());
-    let (said, code) = match outcome {
-        Ok(said) => (said, ExitCode::SUCCESS),
-        Err(message) => {
-            let error = json!({
-                "cniVersion": network["cniVersion"],
-                "code": FAILED,
-                "msg": format!("getvpn: {message}"),
-            });
-            (Some(error), ExitCode::FAILURE)
-        }
-    };
-    if let Some(said) = said {
-        let _ = writeln!(std::io::stdout(), "{said}");
+impl Environment {
+    /// Returns the value of a key in `CNI_ARGS`.
+    fn argument(&self, name: &'static str) -> Result<String, CniError> {
+        self.args
+            .split(';')
+            .filter_map(|pair| pair.split_once('='))
+            .find_map(|(key, value)| (key == name).then(|| value.to_owned()))
+            .ok_or(CniError::MissingArgument(name))
     }
-    code
-}
 
-/// What is answered to the configuration `network`, with `variable` the environment.
-fn act(network: &Value, variable: impl Fn(&str) -> String) -> Result<Option<Value>, String> {
-    let id = netns::id(Path::new(&variable("CNI_NETNS")));
-    match (variable("CNI_COMMAND").as_str(), id) {
-        ("VERSION", _) => Ok(Some(json!({
-            "cniVersion": "1.1.0",
-            "supportedVersions": VERSIONS,
-        }))),
-        ("ADD", id) => {
-            let so_far = network
-                .get("prevResult")
-                .ok_or("this plugin works only behind another one, in a list of plugins")?;
-            if let (Some(id), Ok(uid)) = (&id, argument(&variable, "K8S_POD_UID")) {
-                // For the day when it joins, or another pod does that had its address.
-                let _ = netns::note_owner(id, &uid);
-            }
-            if let Some(sandbox) = sandbox(network, so_far, id.unwrap_or_default(), &variable)? {
-                ask::<()>(&Request::Add(sandbox), PATIENCE)?;
-            }
-            Ok(Some(so_far.clone()))
-        }
-        ("CHECK", Some(id)) if member_directories().join(&id).exists() => {
-            ask(&Request::Check { id }, PATIENCE).map(|()| None)
-        }
-        ("DEL", Some(id)) => {
-            netns::forget_owner(&id);
-            if member_directories().join(&id).exists() {
-                // The pod goes whatever is said here. An agent that is away finds out when it comes back.
-                let _ = ask::<()>(&Request::Remove { id }, PATIENCE);
-            }
-            Ok(None)
-        }
-        _ => Ok(None),
+    fn sandbox_id(&self) -> Option<String> {
+        netns::sandbox_id(&self.netns)
+    }
+
+    /// Returns the sandbox ID if the sandbox has a member.
+    fn member_id(&self) -> Option<String> {
+        self.sandbox_id()
+            .filter(|id| state::member_directory(id).exists())
     }
 }
 
-/// What the container runtime says of the pod.
-fn argument(variable: &impl Fn(&str) -> String, name: &str) -> Result<String, String> {
-    let arguments = variable("CNI_ARGS");
-    let mut all = arguments.split(';').filter_map(|it| it.split_once('='));
-    let found = all.find(|(key, _)| *key == name);
-    let found = found.map(|(_, value)| value.to_owned());
-    found.ok_or_else(|| format!("the container runtime does not say {name}; update it"))
+/// Returns whether this process was invoked as the CNI plugin.
+pub(crate) fn is_invoked() -> bool {
+    let binary = std::env::args_os().next();
+    let name = binary
+        .as_deref()
+        .and_then(|path| Path::new(path).file_name());
+    name.is_some_and(|name| name == PLUGIN_NAME) && std::env::var_os("CNI_COMMAND").is_some()
 }
 
-/// What the webhook said about the pod's member.
-fn told(network: &Value) -> Option<&str> {
-    network["runtimeConfig"][ANNOTATIONS][ANNOTATION].as_str()
+/// Executes the container runtime's command.
+pub(crate) fn main() -> ExitCode {
+    let variable = |name| std::env::var(name).unwrap_or_default();
+    let environment = Environment {
+        command: variable("CNI_COMMAND"),
+        netns: variable("CNI_NETNS").into(),
+        args: variable("CNI_ARGS"),
+    };
+    let Some(output) = run(&environment, io::stdin()) else {
+        return ExitCode::SUCCESS;
+    };
+    if let Err(error) = agent_api::write_message(io::stdout(), &output) {
+        runtime::complain!("getvpn: cannot write the result: {error}");
+        return ExitCode::FAILURE;
+    }
+    match output {
+        CniOutput::Error { .. } => ExitCode::FAILURE,
+        CniOutput::Result(_) | CniOutput::Version { .. } => ExitCode::SUCCESS,
+    }
 }
 
-/// The pod's network if it is to have a member.
-fn sandbox(
-    network: &Value,
-    so_far: &Value,
-    id: String,
-    variable: &impl Fn(&str) -> String,
-) -> Result<Option<Sandbox>, String> {
-    let Some(told) = told(network) else {
-        return Ok(None);
-    };
-    let member = serde_json::from_str(told)
-        .map_err(|error| format!("the annotation `{ANNOTATION}` is unreadable: {error}"))?;
-    let argument = |name: &str| argument(variable, name);
-    let addresses = so_far["ips"].as_array().into_iter().flatten();
-    let address = |ip: &Value| -> Option<IpAddr> {
-        let address = ip["address"].as_str()?;
-        address.split('/').next()?.parse().ok()
-    };
-    Ok(Some(Sandbox {
-        was_running: false,
-        id,
+/// Executes a command and returns the message for stdout, if there is one.
+fn run(environment: &Environment, stdin: impl io::Read) -> Option<CniOutput> {
+    let config = CniConfig::read(stdin);
+    let version = config
+        .as_ref()
+        .ok()
+        .and_then(|config| config.cni_version.clone());
+    dispatch(environment, config).unwrap_or_else(|error| {
+        Some(CniOutput::Error {
+            cni_version: version.unwrap_or_else(|| LATEST_VERSION.to_owned()),
+            code: error.code(),
+            msg: format!("getvpn: {error}"),
+        })
+    })
+}
+
+/// Executes a command. Only ADD needs the configuration, so an invalid one cannot block DEL.
+fn dispatch(
+    environment: &Environment,
+    config: Result<CniConfig, CniError>,
+) -> Result<Option<CniOutput>, CniError> {
+    match environment.command.parse()? {
+        CniCommand::Add => return Ok(Some(CniOutput::Result(add(environment, config?)?))),
+        CniCommand::Version => {
+            return Ok(Some(CniOutput::Version {
+                cni_version: LATEST_VERSION,
+                supported_versions: SUPPORTED_VERSIONS,
+            }));
+        }
+        CniCommand::Check => {
+            if let Some(id) = environment.member_id() {
+                agent_api::call::<()>(&Request::Check { id }, AGENT_TIMEOUT)?;
+            }
+        }
+        CniCommand::Del => delete(environment),
+        // GC lists the valid attachments by container ID, which the state files do not record. The
+        // agent itself removes members whose network namespace is gone.
+        CniCommand::Gc => {}
+        // The plugin can always add pods that are not members. Failing while the agent is down
+        // would mark the whole node's network as not ready, and block those pods too.
+        CniCommand::Status => {}
+    }
+    Ok(None)
+}
+
+fn add(environment: &Environment, mut config: CniConfig) -> Result<CniResult, CniError> {
+    let result = config.prev_result.take().ok_or(CniError::NotChained)?;
+    // The owner is needed if this pod joins later, or if a pod joins that once had its address.
+    if let (Some(id), Ok(uid)) = (
+        environment.sandbox_id(),
+        environment.argument("K8S_POD_UID"),
+    ) && let Err(error) = state::save_owner(&id, &uid)
+    {
+        runtime::complain!("getvpn: cannot record the owner of the sandbox: {error}");
+    }
+    if let Some(annotation) = config.member_annotation() {
+        let sandbox = build_sandbox(environment, annotation, &result)?;
+        agent_api::call::<()>(&Request::Add(sandbox), AGENT_TIMEOUT)?;
+    }
+    Ok(result)
+}
+
+/// Removes a sandbox. Errors are only logged, because the pod is deleted regardless. An agent that
+/// is down removes the orphaned member when it restarts.
+fn delete(environment: &Environment) {
+    if let Some(id) = environment.sandbox_id()
+        && let Err(error) = state::remove_owner(&id)
+    {
+        runtime::complain!("getvpn: cannot remove the sandbox's owner record: {error}");
+    }
+    if let Some(id) = environment.member_id()
+        && let Err(error) = agent_api::call::<()>(&Request::Remove { id }, AGENT_TIMEOUT)
+    {
+        runtime::complain!("getvpn: cannot remove the member: {error}");
+    }
+}
+
+fn build_sandbox(
+    environment: &Environment,
+    annotation: &str,
+    result: &CniResult,
+) -> Result<Sandbox, CniError> {
+    Ok(Sandbox {
+        member: serde_json::from_str(annotation).map_err(CniError::DecodeAnnotation)?,
         pod: PodName {
-            namespace: argument("K8S_POD_NAMESPACE")?,
-            name: argument("K8S_POD_NAME")?,
-            uid: argument("K8S_POD_UID")?,
+            namespace: environment.argument("K8S_POD_NAMESPACE")?,
+            name: environment.argument("K8S_POD_NAME")?,
+            uid: environment.argument("K8S_POD_UID")?,
         },
-        network: variable("CNI_NETNS").into(),
-        addresses: addresses.filter_map(address).collect(),
-        member,
-    }))
+        id: environment.sandbox_id().ok_or(CniError::InvalidNetns)?,
+        netns: environment.netns.clone(),
+        addresses: result.addresses(),
+        was_running: false,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use crds::member_config::FailureMode;
+    use crds::node_member::ANNOTATION;
+    use serde_json::{Value, json};
 
+    use super::super::cni::POD_ANNOTATIONS;
     use super::*;
+    use crate::agent_api::RequestError;
+    use crate::agent_api::tests::CURRENT_SANDBOX;
 
-    fn variable(command: &'static str) -> impl Fn(&str) -> String {
-        move |name| {
-            let value = match name {
-                "CNI_COMMAND" => command,
-                "CNI_NETNS" => "/run/netns/cni-1",
-                "CNI_ARGS" => {
-                    "K8S_POD_UID=7;IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web-0"
-                }
-                _ => "",
-            };
-            value.to_owned()
+    const MEMBER: &str = r#"{"interfaces":["eth0"],"failureMode":"FailClosed","log":"info"}"#;
+
+    /// Runs a command without `CNI_NETNS`, so that no file or socket on this machine is used.
+    fn invoke(command: &str, stdin: impl ToString) -> Value {
+        let environment = Environment {
+            command: command.to_owned(),
+            ..Environment::default()
+        };
+        json!(run(&environment, stdin.to_string().as_bytes()))
+    }
+
+    #[test]
+    fn other_pods_get_the_previous_result_including_unknown_fields() {
+        let full = json!({
+            "cniVersion": "1.0.0",
+            "ips": [{"address": "10.1.0.3/24", "interface": 2}, {"address": "<nil>"}, {}],
+            "routes": [{"dst": "0.0.0.0/0"}],
+            "future": {"a": null},
+        });
+        for result in [full, json!({}), json!({"ips": []})] {
+            for runtime in [
+                Value::Null,
+                json!({POD_ANNOTATIONS: null}),
+                json!({POD_ANNOTATIONS: {"a": "b"}}),
+            ] {
+                let config =
+                    json!({"type": "getvpn", "prevResult": result, "runtimeConfig": runtime});
+                assert_eq!(invoke("ADD", config), result);
+            }
         }
     }
 
     #[test]
-    fn other_pods_pass_with_the_result_of_the_plugins_before() {
-        let result = json!({ "cniVersion": "1.0.0", "ips": [{ "address": "10.1.0.3/24" }] });
-        let network = json!({ "cniVersion": "1.0.0", "prevResult": result });
-        // Without a network, so that nothing is noted on this machine.
-        let variable = |command| {
-            move |name: &str| match name {
-                "CNI_NETNS" => String::new(),
-                _ => variable(command)(name),
-            }
-        };
-        assert_eq!(act(&network, variable("ADD")), Ok(Some(result)));
-        assert_eq!(act(&network, variable("CHECK")), Ok(None));
-        assert!(act(&json!({}), variable("ADD")).is_err(), "alone");
-        let versions = act(&Value::Null, variable("VERSION")).expect("an answer");
-        assert_eq!(versions.expect("some")["supportedVersions"][3], "1.0.0");
+    fn only_add_needs_a_valid_configuration() {
+        for command in ["DEL", "CHECK", "GC", "STATUS"] {
+            assert_eq!(invoke(command, "{"), Value::Null, "{command}");
+        }
+        let versions = json!({"cniVersion": "1.1.0", "supportedVersions": SUPPORTED_VERSIONS});
+        assert_eq!(invoke("VERSION", ""), versions);
     }
 
     #[test]
-    fn the_agent_hears_which_pod_it_is_and_what_the_webhook_wrote() {
-        let so_far = json!({ "ips": [{ "address": "10.1.0.3/24" }, { "address": "fd00::3/64" }] });
-        let told = r#"{"interfaces":["eth0"],"failureMode":"FailClosed","log":"info"}"#;
-        let network = json!({ "runtimeConfig": { ANNOTATIONS: { ANNOTATION: told } } });
-        let found = sandbox(&network, &so_far, "0a1b".to_owned(), &variable("ADD"));
-        let found = found.expect("whole").expect("a member");
-        assert_eq!(found.pod.to_string(), "shop/web-0/7");
-        assert_eq!(found.network, Path::new("/run/netns/cni-1"));
-        assert_eq!(found.addresses.len(), 2);
-        assert_eq!(found.member.interfaces, ["eth0"]);
-        assert_eq!(found.member.failure_mode, FailureMode::FailClosed);
+    fn errors_have_the_codes_of_the_specification() {
+        let annotated = |value| json!({"prevResult": {}, "runtimeConfig": {POD_ANNOTATIONS: {ANNOTATION: value}}});
+        for (output, code, cause) in [
+            (invoke("RESIZE", "{}"), 4, "CNI_COMMAND"),
+            (invoke("ADD", annotated(MEMBER)), 4, "CNI_ARGS"),
+            (invoke("ADD", "{"), 6, "line 1"),
+            (invoke("ADD", annotated("{")), 6, ANNOTATION),
+            (invoke("ADD", "{}"), 7, "prevResult"),
+        ] {
+            assert_eq!(output["code"], code, "{output}");
+            assert_eq!(output["cniVersion"], "1.1.0");
+            assert!(output["msg"].to_string().contains(cause), "{output}");
+        }
+        assert_eq!(
+            invoke("ADD", json!({"cniVersion": "0.4.0"}))["cniVersion"],
+            "0.4.0"
+        );
+        let unreachable = RequestError::Unreachable(io::ErrorKind::NotFound.into());
+        assert_eq!(CniError::from(unreachable).code(), 11);
+    }
 
-        let damaged = json!({ "runtimeConfig": { ANNOTATIONS: { ANNOTATION: "{" } } });
-        let refused = sandbox(&damaged, &so_far, String::new(), &variable("ADD"));
-        assert!(refused.expect_err("no JSON").contains(ANNOTATION));
+    #[test]
+    fn the_sandbox_has_the_pod_its_addresses_and_the_annotation() {
+        let environment = Environment {
+            command: "ADD".to_owned(),
+            netns: "/run/netns/cni-1".into(),
+            args: "K8S_POD_UID=7;IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web-0".into(),
+        };
+        let result = json!({"ips": [{"address": "10.1.0.3/24"}, {"address": "fd00::3/64"}]});
+        let result = serde_json::from_value(result).expect("a result");
+        let sandbox = build_sandbox(&environment, MEMBER, &result).expect("a sandbox");
+        assert_eq!(
+            serde_json::to_string(&sandbox).expect("JSON"),
+            CURRENT_SANDBOX
+        );
     }
 }

@@ -1,82 +1,89 @@
-//! Pods that join and leave while they run. The operator says which.
+//! Adds and removes the members of running pods, as directed by the operator.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crds::node_member::{CHANGES, CHANGES_WAIT_SECONDS, Changes, Joining, Running};
-use crds::pod as place;
+use crds::pod::ENROLMENT_DIRECTORY;
+use runtime::tell;
 
-use super::Sandbox;
+use super::error::NodeError;
 use super::members::Members;
-use super::netns::{self, Network};
+use super::netns::{self, Netns};
+use super::state;
+use crate::agent_api::Sandbox;
+use crate::messages;
 use crate::pod::operator::Operator;
 
-/// Least time from one request to the next.
-const LEAST_PERIOD: Duration = Duration::from_millis(200);
-/// The same after a failure.
-const PAUSE: Duration = Duration::from_secs(2);
+/// Minimum time between requests.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Minimum time between requests after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Follows the operator for as long as members may start. While it is away, all stays as it is.
-pub(super) fn follow(members: &Members) -> std::io::Result<()> {
-    let executor = crate::executor()?;
-    let operator = Operator::for_agent(Path::new(place::ENROLMENT_DIRECTORY));
+/// Long-polls the operator for changes until `members` is closed. No pod joins or leaves while the
+/// operator is unreachable.
+pub(super) fn sync(members: &Members) -> Result<(), NodeError> {
+    let executor = crate::executor().map_err(NodeError::io("create an async runtime"))?;
+    let operator = Operator::for_agent(Path::new(ENROLMENT_DIRECTORY));
     let wait = Duration::from_secs(CHANGES_WAIT_SECONDS);
-    let mut said = Vec::new();
+    let mut logged = Vec::new();
     while !members.is_closed() {
-        let began = Instant::now();
+        let started = Instant::now();
         members.remove_orphans();
-        let pods = Members::recorded().map(|it| it.pod).collect();
-        let answer = executor.block_on(operator.post(CHANGES, &Running { pods }, wait));
-        let faults = match answer {
+        let pods = state::sandboxes().map(|sandbox| sandbox.pod).collect();
+        let response = executor.block_on(operator.post(CHANGES, &Running { pods }, wait));
+        let errors = match response {
             Ok(Some(changes)) if !members.is_closed() => apply(members, changes),
             Ok(_) => Vec::new(),
             Err(error) => vec![error.to_string()],
         };
-        for fault in faults.iter().filter(|fault| !said.contains(*fault)) {
-            tracing::warn!(fault, "running pods cannot join or leave; retrying");
+        for error in errors.iter().filter(|error| !logged.contains(*error)) {
+            tell!(&messages::NODE_SYNC_FAILED, error);
         }
-        let period = if faults.is_empty() {
-            LEAST_PERIOD
+        let interval = if errors.is_empty() {
+            MIN_POLL_INTERVAL
         } else {
-            PAUSE
+            RETRY_INTERVAL
         };
-        std::thread::sleep(period.saturating_sub(began.elapsed()));
-        said = faults;
+        std::thread::sleep(interval.saturating_sub(started.elapsed()));
+        logged = errors;
     }
     Ok(())
 }
 
-/// What could not be done.
+/// Applies the changes and returns a log message for each one that failed.
 fn apply(members: &Members, mut changes: Changes) -> Vec<String> {
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for pod in changes.leave {
-        match members.dismiss(&pod) {
+        match members.unprotect(&pod) {
             Ok(()) => tracing::info!(%pod, "a running pod left; its traffic is unencrypted"),
-            Err(fault) => faults.push(format!("{pod}: {fault}")),
+            Err(error) => errors.push(format!("{pod}: {error}")),
         }
     }
-    // Most have come by the network plugin since the question.
-    let running: Vec<_> = Members::recorded().map(|it| it.pod).collect();
-    changes.join.retain(|it| !running.contains(&it.pod));
+    // The CNI plugin has usually added these pods since the request was sent.
+    let running: Vec<_> = state::sandboxes().map(|sandbox| sandbox.pod).collect();
+    changes
+        .join
+        .retain(|joining| !running.contains(&joining.pod));
     if changes.join.is_empty() {
-        return faults;
+        return errors;
     }
-    let networks = netns::all();
+    let namespaces = netns::list();
     for joining in changes.join {
         let pod = joining.pod.clone();
-        match sandbox(joining, &networks).and_then(|it| members.add(it)) {
-            Ok(_) => tracing::info!(%pod, "a running pod joins"),
-            Err(fault) => faults.push(format!("{pod}: {fault}")),
+        match build_sandbox(joining, &namespaces).and_then(|sandbox| members.add(sandbox)) {
+            Ok(_) => tracing::info!(%pod, "a running pod is joining"),
+            Err(error) => errors.push(format!("{pod}: {error}")),
         }
     }
-    faults
+    errors
 }
 
-fn sandbox(joining: Joining, networks: &[Network]) -> Result<Sandbox, String> {
-    let network = netns::of_pod(networks, &joining.pod.uid, &joining.addresses)?;
+fn build_sandbox(joining: Joining, namespaces: &[Netns]) -> Result<Sandbox, NodeError> {
+    let netns = netns::find_for_pod(namespaces, &joining.pod.uid, &joining.addresses)?;
     Ok(Sandbox {
-        id: network.id.clone(),
-        network: network.path.clone(),
+        id: netns.id.clone(),
+        netns: netns.path.clone(),
         pod: joining.pod,
         addresses: joining.addresses,
         member: joining.member,

@@ -1,51 +1,103 @@
-//! Whether the agent ends because getvpn is uninstalled, and not to make room for the next one.
+//! Detects whether the agent is stopping because getvpn was uninstalled, rather than upgraded.
 
-use std::error::Error;
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use crds::node_member::SERVICE_ACCOUNT;
-use runtime::tls;
-use rustls::{ClientConfig, ClientConnection, StreamOwned};
-use rustls_pki_types::ServerName;
-use serde_json::Value;
+use http::{HeaderValue, Request, StatusCode, header};
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::body::Bytes;
+use hyper_util::rt::TokioIo;
+use runtime::{tell, tls};
+use rustls::ClientConfig;
+use serde::Deserialize;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use zeroize::Zeroizing;
 
-/// Where every pod finds what it needs to ask the API server.
-const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// For how long the answer may be unclear: the parts of an installation go one after the other.
-const PATIENCE: Duration = Duration::from_secs(15);
-const PAUSE: Duration = Duration::from_millis(500);
-const CONNECT: Duration = Duration::from_secs(3);
+use super::error::NodeError;
+use crate::messages;
 
-/// What the API server says about the agents' DaemonSet.
+/// Directory with the pod's credentials for the API server.
+const CREDENTIALS: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// Time for which inconclusive responses are retried. An uninstall deletes objects one by one.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for each of the TCP connection, the TLS handshake and the request.
+const IO_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+
+/// The state of the agents' DaemonSet according to the API server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Said {
-    There,
-    Gone,
-    /// Our token is refused: its account is gone, or only this pod, and then another agent comes.
-    Unknown,
-    /// It may say something else in a moment.
-    Unclear,
+enum DaemonSetState {
+    Present,
+    Deleted,
+    /// The token was rejected. Either its service account was deleted, or only this pod was, in
+    /// which case another agent will start.
+    Unauthorized,
+    /// A retry may give a different response.
+    Inconclusive,
 }
 
-/// Asks the API server about the agents' DaemonSet. Whatever is unclear counts as there: without the plugin pods would start
-/// without their members.
-pub(super) fn is_removed(is_replaced: impl Fn() -> bool) -> bool {
-    let deadline = Instant::now() + PATIENCE;
+#[derive(Deserialize)]
+struct DaemonSet {
+    metadata: Metadata,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Metadata {
+    deletion_timestamp: Option<String>,
+}
+
+/// The failure of a query to the API server.
+#[derive(Debug, thiserror::Error)]
+enum QueryError {
+    #[error("{0} is unset or invalid")]
+    Environment(&'static str),
+    #[error(transparent)]
+    Credentials(#[from] NodeError),
+    #[error(transparent)]
+    CaBundle(#[from] tls::TlsError),
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("cannot build the request: {0}")]
+    Request(#[from] http::Error),
+    #[error("the request timed out")]
+    Timeout(#[from] tokio::time::error::Elapsed),
+}
+
+/// Returns whether the agents' DaemonSet was deleted and no other agent has replaced this one.
+///
+/// When in doubt it returns `false`, because without the plugin pods would start without members.
+pub(super) fn is_uninstalled(is_replaced: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    poll_until(deadline, is_replaced, || {
+        crate::executor()?.block_on(query())
+    })
+}
+
+fn poll_until(
+    deadline: Instant,
+    is_replaced: impl Fn() -> bool,
+    query: impl Fn() -> Result<DaemonSetState, QueryError>,
+) -> bool {
     while !is_replaced() {
-        match ask().as_deref().map(judge) {
-            Ok(Said::There) => return false,
-            Ok(Said::Gone) => return !is_replaced(),
-            Ok(_) if Instant::now() < deadline => std::thread::sleep(PAUSE),
-            Ok(said) => return said == Said::Unknown && !is_replaced(),
+        match query() {
+            Ok(DaemonSetState::Present) => return false,
+            Ok(DaemonSetState::Deleted) => return !is_replaced(),
+            Ok(_) if Instant::now() < deadline => std::thread::sleep(RETRY_INTERVAL),
+            Ok(state) => return state == DaemonSetState::Unauthorized && !is_replaced(),
             Err(error) => {
-                tracing::warn!(
-                    error = error.to_string(),
-                    "cannot ask the API server whether getvpn is uninstalled"
-                );
+                tell!(&messages::NODE_UNINSTALL_CHECK_FAILED, %error);
                 return false;
             }
         }
@@ -53,75 +105,155 @@ pub(super) fn is_removed(is_replaced: impl Fn() -> bool) -> bool {
     false
 }
 
-fn judge(answer: &str) -> Said {
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
-    let object = serde_json::from_str::<Value>(body);
-    match (head.split_ascii_whitespace().nth(1), object) {
-        (Some("404"), _) => Said::Gone,
-        (Some("401"), _) => Said::Unknown,
-        (Some("200"), Ok(it)) if it["metadata"]["deletionTimestamp"].is_null() => Said::There,
-        (Some("200"), Ok(_)) => Said::Gone,
-        // The role goes before the account.
-        _ => Said::Unclear,
-    }
-}
-
-fn ask() -> Result<String, Box<dyn Error>> {
-    let file = |name: &str| {
-        let path = format!("{ACCOUNT}/{name}");
-        std::fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))
+async fn query() -> Result<DaemonSetState, QueryError> {
+    let host: IpAddr = parse_variable("KUBERNETES_SERVICE_HOST")?;
+    let address = SocketAddr::new(host, parse_variable("KUBERNETES_SERVICE_PORT")?);
+    let read = |name| {
+        let path = Path::new(CREDENTIALS).join(name);
+        fs::read_to_string(&path).map_err(NodeError::file(&path))
     };
-    let variable = |name: &str| std::env::var(name).map_err(|_| format!("{name} is not set"));
-    let host = variable("KUBERNETES_SERVICE_HOST")?;
-    let port = variable("KUBERNETES_SERVICE_PORT")?;
-    let roots = tls::trust(&Path::new(ACCOUNT).join("ca.crt"))?;
+    let request = build_request(
+        address,
+        &read("namespace")?,
+        &Zeroizing::new(read("token")?),
+    )?;
     let config = ClientConfig::builder_with_provider(tls::provider())
         .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
+        .with_root_certificates(tls::trust(&Path::new(CREDENTIALS).join("ca.crt"))?)
         .with_no_client_auth();
-    let connection = ClientConnection::new(Arc::new(config), ServerName::try_from(host.clone())?)?;
-    let address = if host.contains(':') {
-        format!("[{host}]:{port}").parse()?
-    } else {
-        format!("{host}:{port}").parse()?
-    };
-    let stream = TcpStream::connect_timeout(&address, CONNECT)?;
-    stream.set_read_timeout(Some(CONNECT))?;
-    let mut stream = StreamOwned::new(connection, stream);
-    let (token, namespace) = (file("token")?, file("namespace")?);
-    write!(
-        stream,
-        "GET /apis/apps/v1/namespaces/{namespace}/daemonsets/{SERVICE_ACCOUNT} HTTP/1.0\r\nHost: {address}\r\nAuthorization: Bearer {}\r\nAccept: application/json\r\n\r\n",
-        token.trim()
-    )?;
-    let mut answer = Vec::new();
-    match stream.read_to_end(&mut answer) {
-        // Some close without a farewell.
-        Err(error) if error.kind() != std::io::ErrorKind::UnexpectedEof => Err(error.into()),
-        _ => Ok(String::from_utf8_lossy(&answer).into_owned()),
-    }
+    let connector = TlsConnector::from(Arc::new(config));
+    let stream = timeout(IO_TIMEOUT, TcpStream::connect(address)).await??;
+    let stream = timeout(IO_TIMEOUT, connector.connect(host.into(), stream)).await??;
+    let state = timeout(IO_TIMEOUT, send(stream, request)).await?;
+    Ok(state.unwrap_or_else(|error| {
+        tracing::debug!(%error, "invalid or truncated response from the API server");
+        DaemonSetState::Inconclusive
+    }))
+}
+
+fn parse_variable<T: FromStr>(name: &'static str) -> Result<T, QueryError> {
+    let value = std::env::var(name).unwrap_or_default();
+    value.parse().map_err(|_| QueryError::Environment(name))
+}
+
+fn build_request(
+    address: SocketAddr,
+    namespace: &str,
+    token: &str,
+) -> http::Result<Request<Empty<Bytes>>> {
+    let bearer = Zeroizing::new(format!("Bearer {}", token.trim()));
+    let mut authorization = HeaderValue::from_str(&bearer)?;
+    authorization.set_sensitive(true);
+    // The DaemonSet has the same name as its service account.
+    Request::get(format!(
+        "/apis/apps/v1/namespaces/{namespace}/daemonsets/{SERVICE_ACCOUNT}"
+    ))
+    .header(header::HOST, address.to_string())
+    .header(header::AUTHORIZATION, authorization)
+    .header(header::ACCEPT, "application/json")
+    .body(Empty::new())
+}
+
+/// Sends the request and classifies the response.
+async fn send(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    request: Request<Empty<Bytes>>,
+) -> io::Result<DaemonSetState> {
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+        .await
+        .map_err(io::Error::other)?;
+    // Connection errors are reported through the response or its body.
+    tokio::spawn(connection);
+    let response = sender
+        .send_request(request)
+        .await
+        .map_err(io::Error::other)?;
+    Ok(match response.status() {
+        StatusCode::NOT_FOUND => DaemonSetState::Deleted,
+        StatusCode::UNAUTHORIZED => DaemonSetState::Unauthorized,
+        StatusCode::OK => {
+            let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES);
+            let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
+            let DaemonSet { metadata } = serde_json::from_slice(&body)?;
+            match metadata.deletion_timestamp {
+                Some(_) => DaemonSetState::Deleted,
+                None => DaemonSetState::Present,
+            }
+        }
+        // This includes 403, because the role is deleted before the service account.
+        _ => DaemonSetState::Inconclusive,
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::DaemonSetState::{Deleted, Inconclusive, Present, Unauthorized};
     use super::*;
 
-    #[test]
-    fn only_a_clear_answer_removes_the_plugin() {
-        let said =
-            |status: &str, body: &str| judge(&format!("HTTP/1.0 {status} x\r\nA: b\r\n\r\n{body}"));
-        assert_eq!(said("404", "{}"), Said::Gone);
-        assert_eq!(said("401", ""), Said::Unknown);
-        assert_eq!(said("200", r#"{"metadata":{"name":"a"}}"#), Said::There);
-        let going = r#"{"metadata":{"deletionTimestamp":"2030-01-01T00:00:00Z"}}"#;
-        assert_eq!(said("200", going), Said::Gone);
-        for unclear in [
-            said("403", ""),
-            said("503", ""),
-            said("200", "<html>"),
-            judge(""),
+    /// Classifies a chunked response from an in-memory server.
+    async fn classify(status: u16, body: &str) -> Option<DaemonSetState> {
+        let (client, mut server) = tokio::io::duplex(4096);
+        let serve = async {
+            let mut head = String::new();
+            while !head.ends_with("\r\n\r\n") {
+                head.push(server.read_u8().await.expect("a request").into());
+            }
+            assert!(
+                head.starts_with("GET /apis/apps/v1/namespaces/ns/daemonsets/getvpn-node-agent ")
+            );
+            assert!(head.contains("host: [fd00::1]:443\r\nauthorization: Bearer t\r\n"));
+            let response = format!(
+                "HTTP/1.1 {status} x\r\ntransfer-encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n",
+                body.len()
+            );
+            server
+                .write_all(response.as_bytes())
+                .await
+                .expect("written");
+        };
+        let address = "[fd00::1]:443".parse().expect("an address");
+        let request = build_request(address, "ns", "t\n").expect("a request");
+        tokio::join!(send(client, request), serve).0.ok()
+    }
+
+    #[tokio::test]
+    async fn responses_are_classified_by_status_and_deletion_timestamp() {
+        let terminating = r#"{"metadata":{"deletionTimestamp":"2030-01-01T00:00:00Z"}}"#;
+        for (status, body, expected) in [
+            (200, r#"{"metadata":{"name":"a"}}"#, Some(Present)),
+            (200, terminating, Some(Deleted)),
+            (200, "<html>", None),
+            (401, "{}", Some(Unauthorized)),
+            (403, "{}", Some(Inconclusive)),
+            (404, "{}", Some(Deleted)),
+            (503, "{}", Some(Inconclusive)),
         ] {
-            assert_eq!(unclear, Said::Unclear);
+            assert_eq!(classify(status, body).await, expected, "{status} {body}");
         }
+    }
+
+    #[test]
+    fn the_plugin_stays_when_in_doubt_or_when_another_agent_starts() {
+        let now = Instant::now();
+        for (state, expected) in [
+            (Present, false),
+            (Deleted, true),
+            (Unauthorized, true),
+            (Inconclusive, false),
+        ] {
+            assert_eq!(poll_until(now, || false, || Ok(state)), expected);
+            // The next agent starts during the query.
+            let is_replaced = Cell::new(false);
+            assert!(!poll_until(now, || is_replaced.replace(true), || Ok(state)));
+        }
+        assert!(!poll_until(
+            now,
+            || false,
+            || Err(QueryError::Environment("A"))
+        ));
     }
 }

@@ -214,10 +214,10 @@ impl State {
             return Ok(untranslated);
         };
         let services = untranslated.iter().map(|it| it.destination).collect();
-        let adopted = agent_api::ask(&Request::AdoptConnections { pod, services }, AGENT_TIMEOUT);
+        let adopted = agent_api::call(&Request::AdoptConnections { pod, services }, AGENT_TIMEOUT);
         Ok(adopted.unwrap_or_else(|error| {
             tracing::warn!(
-                error,
+                %error,
                 "cannot take over the pod's open connections from the node"
             );
             untranslated

@@ -1,0 +1,162 @@
+//! Messages and error codes of the CNI specification, version 1.1.0.
+//!
+//! Every pod on the node passes through these types, so their input fields are all optional.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use crds::node_member::ANNOTATION;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::agent_api::RequestError;
+
+/// The plugin's `type`, which is also the name of its binary.
+pub(super) const PLUGIN_NAME: &str = "getvpn";
+/// The capability for which containerd and CRI-O pass a pod's annotations in `runtimeConfig`.
+pub(super) const POD_ANNOTATIONS: &str = "io.kubernetes.cri.pod-annotations";
+pub(super) const LATEST_VERSION: &str = "1.1.0";
+/// Versions of the specification in which `prevResult` can be passed through unchanged.
+pub(super) const SUPPORTED_VERSIONS: &[&str] = &["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
+
+/// The operation in `CNI_COMMAND`.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum CniCommand {
+    Add,
+    Del,
+    Check,
+    Gc,
+    Status,
+    Version,
+}
+
+impl FromStr for CniCommand {
+    type Err = CniError;
+
+    fn from_str(command: &str) -> Result<Self, CniError> {
+        match command {
+            "ADD" => Ok(Self::Add),
+            "DEL" => Ok(Self::Del),
+            "CHECK" => Ok(Self::Check),
+            "GC" => Ok(Self::Gc),
+            "STATUS" => Ok(Self::Status),
+            "VERSION" => Ok(Self::Version),
+            _ => Err(CniError::UnknownCommand(command.to_owned())),
+        }
+    }
+}
+
+/// The network configuration that the runtime writes to stdin.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct CniConfig {
+    pub(super) cni_version: Option<String>,
+    pub(super) prev_result: Option<CniResult>,
+    runtime_config: Option<RuntimeConfig>,
+}
+
+#[derive(Debug, Deserialize)]
+struct RuntimeConfig {
+    #[serde(rename = "io.kubernetes.cri.pod-annotations")]
+    pod_annotations: Option<BTreeMap<String, String>>,
+}
+
+impl CniConfig {
+    pub(super) fn read(input: impl io::Read) -> Result<Self, CniError> {
+        let json = io::read_to_string(input).map_err(CniError::ReadConfig)?;
+        serde_json::from_str(&json).map_err(CniError::DecodeConfig)
+    }
+
+    /// Returns the annotation that the webhook adds to member pods.
+    pub(super) fn member_annotation(&self) -> Option<&str> {
+        let annotations = self.runtime_config.as_ref()?.pod_annotations.as_ref()?;
+        annotations.get(ANNOTATION).map(String::as_str)
+    }
+}
+
+/// The result of ADD. Fields that this plugin does not read are passed through.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct CniResult {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ips: Option<Vec<IpConfig>>,
+    #[serde(flatten)]
+    other: Map<String, Value>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct IpConfig {
+    /// The address in CIDR notation. It stays a string so that it is passed through unchanged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    address: Option<String>,
+    #[serde(flatten)]
+    other: Map<String, Value>,
+}
+
+impl CniResult {
+    /// Returns the pod's IP addresses, skipping entries without a valid one.
+    pub(super) fn addresses(&self) -> Vec<IpAddr> {
+        let parse = |ip: &IpConfig| ip.address.as_ref()?.split('/').next()?.parse().ok();
+        self.ips.iter().flatten().filter_map(parse).collect()
+    }
+}
+
+/// A message that the plugin writes to stdout.
+#[derive(Debug, Serialize)]
+#[serde(untagged, rename_all_fields = "camelCase")]
+pub(super) enum CniOutput {
+    Result(CniResult),
+    Version {
+        cni_version: &'static str,
+        supported_versions: &'static [&'static str],
+    },
+    Error {
+        cni_version: String,
+        code: u32,
+        msg: String,
+    },
+}
+
+/// The failure of a CNI operation.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum CniError {
+    #[error("unknown CNI_COMMAND `{0}`")]
+    UnknownCommand(String),
+    #[error("CNI_ARGS has no {0}; upgrade the container runtime")]
+    MissingArgument(&'static str),
+    #[error("CNI_NETNS is not the path of a named network namespace")]
+    InvalidNetns,
+    #[error("cannot read the network configuration: {0}")]
+    ReadConfig(#[source] io::Error),
+    #[error("cannot decode the network configuration: {0}")]
+    DecodeConfig(#[source] serde_json::Error),
+    #[error("cannot decode the annotation `{ANNOTATION}`: {0}")]
+    DecodeAnnotation(#[source] serde_json::Error),
+    #[error("the configuration has no prevResult; chain this plugin after another one")]
+    NotChained,
+    #[error(transparent)]
+    Agent(#[from] RequestError),
+}
+
+impl CniError {
+    /// Returns the specification's error code.
+    pub(super) fn code(&self) -> u32 {
+        const INVALID_ENVIRONMENT: u32 = 4;
+        const IO_FAILURE: u32 = 5;
+        const DECODING_FAILURE: u32 = 6;
+        const INVALID_CONFIG: u32 = 7;
+        const TRY_AGAIN_LATER: u32 = 11;
+        const PLUGIN_SPECIFIC: u32 = 100;
+        match self {
+            Self::UnknownCommand(_) | Self::MissingArgument(_) | Self::InvalidNetns => {
+                INVALID_ENVIRONMENT
+            }
+            Self::ReadConfig(_) => IO_FAILURE,
+            Self::DecodeConfig(_) | Self::DecodeAnnotation(_) => DECODING_FAILURE,
+            Self::NotChained => INVALID_CONFIG,
+            Self::Agent(RequestError::Unreachable(_)) => TRY_AGAIN_LATER,
+            Self::Agent(RequestError::Failed(_)) => PLUGIN_SPECIFIC,
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Errors of the node agent and its subcommands.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::agent_api::RequestError;
+use crate::privileges::PrivilegeError;
+use crate::runner::RunError;
+
+/// An error of the node agent or one of its subcommands.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NodeError {
+    #[error("{}: {source}", path.display())]
+    File { path: PathBuf, source: io::Error },
+    #[error("cannot {operation}: {source}")]
+    Io {
+        operation: &'static str,
+        source: io::Error,
+    },
+    #[error("{}: {source}", path.display())]
+    CniConfig {
+        path: PathBuf,
+        source: CniConfigError,
+    },
+    #[error(
+        "another program keeps removing getvpn's CNI configuration; with Cilium, set `cni.exclusive=false`"
+    )]
+    CniConfigRemoved,
+    #[error("the node agent is still taking over the node's members")]
+    TakingOver,
+    #[error("the node agent is being replaced")]
+    Closed,
+    #[error("thread `{0}` panicked")]
+    Panicked(&'static str),
+    #[error("invalid request: {0}")]
+    InvalidRequest(#[source] io::Error),
+    #[error("invalid sandbox ID `{0}`")]
+    InvalidSandboxId(String),
+    /// The reason is text from the member's log or readiness probe.
+    #[error("the pod's member has no keys: {reason}")]
+    NoKeys { reason: String },
+    #[error("the pod with UID {uid} has no member on this node, or is still being created")]
+    MemberNotFound { uid: String },
+    #[error("no network namespace in {0} has the pod's addresses; restart the pod")]
+    NetnsNotFound(&'static str),
+    #[error("several network namespaces have the pod's addresses; restart the pod")]
+    NetnsAmbiguous,
+    #[error("stopped before the member was ready")]
+    Interrupted,
+    #[error(transparent)]
+    Privileges(#[from] PrivilegeError),
+    #[error(transparent)]
+    Cleanup(Box<RunError>),
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    /// A stored error that is returned to several callers.
+    #[error(transparent)]
+    Shared(#[from] Arc<NodeError>),
+}
+
+impl NodeError {
+    /// Returns a `map_err` adapter that adds the path to an I/O error.
+    pub(super) fn file<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> Self {
+        move |source| Self::File {
+            path: path.to_owned(),
+            source: source.into(),
+        }
+    }
+
+    /// Returns a `map_err` adapter that adds the failed operation to an I/O error.
+    pub(super) fn io<E: Into<io::Error>>(operation: &'static str) -> impl FnOnce(E) -> Self {
+        move |source| Self::Io {
+            operation,
+            source: source.into(),
+        }
+    }
+}
+
+/// The reason why the plugin cannot be chained to the node's CNI configuration.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CniConfigError {
+    #[error("no network plugin is configured yet")]
+    NotFound,
+    #[error("the file sorts before {0}; give it a later name")]
+    SortsBefore(&'static str),
+    #[error("invalid JSON: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("the configuration has neither `type` nor `plugins`")]
+    NoPlugins,
+    #[error("Multus is not supported, because it would delegate to getvpn's copy; use sidecars")]
+    Multus,
+    #[error(
+        "plugin `{0}` is not in the directory `nodeAgent.networkPlugins`; set that to the runtime's CNI directory"
+    )]
+    MissingBinary(String),
+}
+
+impl CniConfigError {
+    pub(super) fn with_path(self, path: &Path) -> NodeError {
+        NodeError::CniConfig {
+            path: path.to_owned(),
+            source: self,
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! The agent's readiness: whether the container runtime would call the plugin for a new pod.
+
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixStream};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use runtime::tell;
+
+use super::error::NodeError;
+use crate::agent_api::{Response, read_message};
+use crate::messages;
+
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The agent is not ready while its CNI configuration was removed twice within this time.
+const REMOVAL_WINDOW: Duration = Duration::from_secs(60);
+
+/// Returns the address of the probe socket. During an upgrade, two agents share the node's network
+/// namespace but not a PID namespace.
+pub(super) fn probe_address() -> io::Result<SocketAddr> {
+    let namespace = fs::read_link("/proc/self/ns/pid")?;
+    SocketAddr::from_abstract_name(format!("getvpn-node-agent-{}", namespace.display()))
+}
+
+/// Runs the readiness probe against the agent in this pod.
+pub(crate) fn probe() -> Result<(), NodeError> {
+    let query = || -> io::Result<Response<()>> {
+        let stream = UnixStream::connect_addr(&probe_address()?)?;
+        stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
+        read_message(stream)
+    };
+    Ok(query()
+        .map_err(NodeError::io("reach the node agent"))?
+        .into_result()?)
+}
+
+/// The installation state of the plugin.
+pub(super) struct Readiness {
+    /// Result of the latest installation. The first one runs after the takeover.
+    installed: Result<(), Arc<NodeError>>,
+    /// The last two times that another program removed the CNI configuration, latest first.
+    removals: [Option<Instant>; 2],
+}
+
+impl Readiness {
+    pub(super) fn new() -> Self {
+        Self {
+            installed: Err(Arc::new(NodeError::TakingOver)),
+            removals: [None; 2],
+        }
+    }
+
+    /// Checks that the agent is ready. `is_configured` is whether its CNI configuration exists.
+    pub(super) fn check(&self, is_configured: bool, now: Instant) -> Result<(), NodeError> {
+        self.installed.clone()?;
+        if self.is_removed_repeatedly(now) || !is_configured {
+            return Err(NodeError::CniConfigRemoved);
+        }
+        Ok(())
+    }
+
+    /// Records the result of an installation, and logs it if it differs from the previous one.
+    pub(super) fn record_install(&mut self, result: Result<(), NodeError>) {
+        match (&self.installed, &result) {
+            (Ok(()), Ok(())) => {}
+            (Err(_), Ok(())) => tracing::info!("installed the CNI plugin"),
+            (Err(previous), Err(error)) if previous.to_string() == error.to_string() => {}
+            (_, Err(error)) => tell!(&messages::NODE_PLUGIN_INSTALL_FAILED, %error),
+        }
+        self.installed = result.map_err(Arc::new);
+    }
+
+    /// Records that the CNI configuration is missing, which is a removal if it was installed.
+    pub(super) fn record_missing_config(&mut self, now: Instant) {
+        if self.installed.is_err() {
+            return;
+        }
+        let was_logged = self.is_removed_repeatedly(now);
+        self.removals = [Some(now), self.removals[0]];
+        if !was_logged && self.is_removed_repeatedly(now) {
+            tell!(&messages::NODE_PLUGIN_INSTALL_FAILED, error = %NodeError::CniConfigRemoved);
+        }
+    }
+
+    fn is_removed_repeatedly(&self, now: Instant) -> bool {
+        self.removals[1].is_some_and(|at| now.duration_since(at) < REMOVAL_WINDOW)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_agent_is_ready_once_installed_unless_its_configuration_keeps_disappearing() {
+        let (mut readiness, now) = (Readiness::new(), Instant::now());
+        readiness.check(true, now).expect_err("taking over");
+        readiness.record_missing_config(now);
+        readiness.record_install(Ok(()));
+        readiness.check(false, now).expect_err("missing");
+        readiness.record_missing_config(now);
+        readiness.check(true, now).expect("removed only once");
+        readiness.record_missing_config(now);
+        readiness.check(true, now).expect_err("removed twice");
+        readiness
+            .check(true, now + REMOVAL_WINDOW)
+            .expect("recovered");
+    }
+}
