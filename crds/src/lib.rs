@@ -8,6 +8,7 @@
 //! | operator, administrators | members | [`member_config`], [`services`] |
 //! | members in pods | the operator | [`enrolment`] and [`feed`], at the places of [`pod`] |
 //! | webhook, agents of nodes | one another | [`node_member`] |
+//! | members | `kubectl getvpn`, administrators | [`member_report`] |
 //! | members elsewhere | the operator | [`signer`] |
 //!
 //! The types do no input or output, so pure crates use them. The resources are behind the feature `resources`, and the
@@ -26,6 +27,7 @@ pub mod feed;
 pub mod identity;
 pub mod key_server_config;
 pub mod member_config;
+pub mod member_report;
 pub mod node_member;
 pub mod pod;
 pub mod policy;

@@ -1,20 +1,7 @@
 //! The merged access list as people and programs read it: every entry with where it came from.
 
+pub use crds::member_report::AccessEntryReport;
 use gm_core::member::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
-use serde::{Deserialize, Serialize};
-
-/// One entry of the merged list; the first that matches a packet decides.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct AccessEntryReport {
-    /// Its place, from 1.
-    pub number: usize,
-    /// `local` for the member's own list, or the group whose list it is from.
-    pub origin: String,
-    /// What becomes of the flow.
-    pub action: String,
-    pub flow: String,
-}
 
 /// The list in force.
 pub fn access_list(plan: &TrafficPlan) -> Vec<AccessEntryReport> {

@@ -5,7 +5,7 @@ use runtime::clock;
 use super::Runner;
 use crate::control::access_list::access_list;
 use crate::control::offenders;
-use crate::control::report::{DeviceReport, PacketReport, Report, count_packets};
+use crate::control::report::{DeviceReport, Report, count_packets, packet_report, replay_windows};
 
 impl Runner {
     pub(super) fn report(&self) -> Report {
@@ -31,8 +31,8 @@ impl Runner {
                 name: self.data_path.tun_name().to_owned(),
                 mtu: self.data_path.tun_mtu(),
             },
-            packets: PacketReport::new(&counters.totals),
-            queues: counters.queues.iter().map(PacketReport::new).collect(),
+            packets: packet_report(&counters.totals),
+            queues: counters.queues.iter().map(packet_report).collect(),
             without_multicast: self.without_multicast.clone(),
             drops: counters
                 .drops
@@ -40,7 +40,7 @@ impl Runner {
                 .filter(|(_, count)| *count > 0)
                 .map(|(reason, count)| (reason.label().to_owned(), *count))
                 .collect(),
-            replay_windows: self.data_path.replay_windows().into(),
+            replay_windows: replay_windows(self.data_path.replay_windows()),
             access_list: access_list(&self.member.traffic_plan()),
             groups,
         }

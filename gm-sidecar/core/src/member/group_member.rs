@@ -12,11 +12,11 @@ use gikev2::exchange::datagram::without_marker;
 use gikev2::wire::ExchangeType;
 use gikev2::{Entropy, Transmit};
 
+use super::GroupReport;
 use super::event::MemberEvent;
 use super::membership::Membership;
 use super::settings::GroupSettings;
 use super::skew::{Skew, SkewWatch};
-use super::status::GroupReport;
 use super::traffic_plan::{Origin, PlanEntry, TrafficPlan, Treatment};
 use crate::data_plane::DataPlane;
 use crate::esp::Spi;

@@ -6,7 +6,7 @@
 //! * [`group_member`] is the whole member, [`membership`] one group of it,
 //! * [`traffic_plan`] and [`crate::DataPlane`] are what comes out: one for the kernel, one for the
 //!   packet path,
-//! * [`event`] and [`status`] are what people see,
+//! * [`event`] and [`GroupReport`] are what people see,
 //! * [`jitter`] spreads what would otherwise happen everywhere at once.
 
 mod capabilities;
@@ -21,14 +21,13 @@ mod policy;
 mod pseudotime;
 pub mod settings;
 mod skew;
-pub mod status;
 mod traffic_keys;
 pub mod traffic_plan;
 
+pub use crds::member_report::{GroupReport, KeyPhase, OffenderReport, TrafficKeyReport};
 pub use event::{FailureKind, MemberEvent, MemberEventKind, RegistrationReason};
 pub use group_member::{GroupMember, Reconfigured};
 pub use membership::Membership;
 pub use settings::{GdoiNames, GroupSettings, Protocol, Timing};
-pub use status::{GroupReport, KeyPhase, OffenderReport, TrafficKeyReport};
 pub use traffic_keys::Sealed;
 pub use traffic_plan::TrafficPlan;

@@ -19,7 +19,7 @@ use gikev2::Secret;
 pub(super) use self::candidate::{Candidate, Delays, UnusablePolicy, soft_limit};
 
 use super::pseudotime::Correction;
-use super::status::{KeyPhase, TrafficKeyReport};
+use super::{KeyPhase, TrafficKeyReport};
 use crate::data_plane::{AntiReplay, SecurityAssociation};
 use crate::esp::{Algorithm, Encapsulation, KeyMaterial, Numbers, SenderId, Spi};
 use crate::ip::Family;

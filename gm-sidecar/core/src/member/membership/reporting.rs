@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use super::Membership;
 use crate::data_plane::Direction;
+use crate::member::GroupReport;
 use crate::member::event::FailureKind;
-use crate::member::status::GroupReport;
 
 impl Membership {
     /// The state at `now`.

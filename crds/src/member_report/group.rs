@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use crds::member_config::KeyProtocol;
 use serde::{Deserialize, Serialize};
+
+use crate::member_config::KeyProtocol;
 
 /// State of one group.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
