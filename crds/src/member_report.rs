@@ -8,21 +8,28 @@ use serde::{Deserialize, Serialize};
 
 pub use group::{GroupReport, KeyPhase, OffenderReport, TrafficKeyReport};
 
+/// The output of `gm-sidecar status --output json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Report {
+    /// Name of the member.
     pub name: String,
+    /// Version of the member's binary.
     pub version: String,
+    /// Seconds since the process started.
     pub uptime_seconds: u64,
     /// Whether keys, receive path and firewall rules are in place.
     pub ready: bool,
     /// What is missing, when not ready.
     pub not_ready: Option<String>,
+    /// State of the firewall rules.
     pub guard: GuardReport,
+    /// The TUN device.
     pub device: DeviceReport,
     /// Protected interfaces that carry no multicast.
     #[serde(default)]
     pub without_multicast: Vec<String>,
+    /// Packet totals of all queues.
     pub packets: PacketReport,
     /// The same for each queue of the packet path.
     #[serde(default)]
@@ -67,9 +74,11 @@ pub struct GuardReport {
     pub unmatched_examples: Vec<String>,
 }
 
+/// The member's TUN device.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct DeviceReport {
+    /// Interface name.
     pub name: String,
     /// MTU in octets.
     pub mtu: u16,
@@ -109,5 +118,6 @@ pub struct AccessEntryReport {
     pub origin: String,
     /// What becomes of the flow.
     pub action: String,
+    /// The traffic selector, formatted for display.
     pub flow: String,
 }

@@ -13,6 +13,7 @@ use crate::member_config::KeyProtocol;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct GroupReport {
+    /// Numeric ID of the group.
     #[serde(rename = "groupID")]
     pub group_id: u32,
     /// What the key servers speak.
@@ -22,6 +23,7 @@ pub struct GroupReport {
     pub registered: bool,
     /// Key server of the last registration.
     pub key_server: Option<SocketAddr>,
+    /// IKE identity of that key server.
     pub key_server_identity: Option<String>,
     /// What we offer for registrations, the preferred one first, as in `AES256GCM-SHA384-X25519MLKEM768`.
     #[serde(default)]
@@ -29,14 +31,18 @@ pub struct GroupReport {
     /// What protected the last registration, if that was by G-IKEv2.
     #[serde(default)]
     pub proposal: Option<String>,
+    /// Seconds since the last registration.
     pub registered_seconds: Option<f64>,
     /// Seconds until the next registration that is foreseen.
     pub next_registration_seconds: Option<f64>,
     /// Whether we encrypt what we send.
     pub sends_encrypted: bool,
+    /// The Sender-ID that the key server assigned.
     #[serde(rename = "senderID")]
     pub sender_id: Option<u32>,
+    /// The member's estimate of the group's pseudotime.
     pub pseudotime_milliseconds: Option<u64>,
+    /// Revision of the policy in effect.
     pub policy_revision: Option<u64>,
     /// Seconds until the newest Rekey SA ends.
     pub rekey_sa_remaining_seconds: Option<f64>,
@@ -45,7 +51,9 @@ pub struct GroupReport {
     pub last_rekey_message_id: Option<u32>,
     /// Seconds since the last accepted rekey.
     pub last_rekey_seconds: Option<f64>,
+    /// Number of successful registrations.
     pub registrations: u64,
+    /// Number of failed registration attempts.
     pub failed_attempts: u64,
     /// The last failure since the last success.
     pub last_error: Option<String>,
@@ -55,6 +63,7 @@ pub struct GroupReport {
     /// Why the member is not registered or has no keys, as one CamelCase word; absent when all is well.
     #[serde(default)]
     pub reason: Option<String>,
+    /// Number of accepted rekeys.
     pub rekeys_accepted: u64,
     /// Copies of accepted rekeys.
     pub rekeys_repeated: u64,
@@ -73,15 +82,18 @@ pub struct GroupReport {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct TrafficKeyReport {
+    /// The SPI, formatted for display.
     pub spi: String,
     /// Number of the security association.
     pub association: u16,
     /// 4 or 6.
     pub ip_version: u8,
+    /// Name of the encryption algorithm.
     pub algorithm: String,
     /// Largest accepted difference of pseudotimes; absent when packets carry none.
     #[serde(default)]
     pub time_window_milliseconds: Option<u64>,
+    /// Current phase of the key.
     pub phase: KeyPhase,
     /// Seconds until senders use it.
     pub activates_in_seconds: f64,
@@ -89,9 +101,11 @@ pub struct TrafficKeyReport {
     pub stops_in_seconds: f64,
     /// Seconds until nobody accepts it.
     pub remaining_seconds: f64,
+    /// Packets sent with this key.
     pub sent_packets: u64,
     /// Inner octets we sent with it.
     pub sent_octets: u64,
+    /// Packets received with this key.
     pub received_packets: u64,
     /// Inner octets we received with it.
     pub received_octets: u64,
@@ -104,6 +118,7 @@ pub enum KeyPhase {
     /// Accepted, not yet used for sending.
     #[default]
     Staged,
+    /// Accepted and used for sending.
     Active,
     /// Accepted, not used for sending any more.
     Retiring,
@@ -113,7 +128,11 @@ pub enum KeyPhase {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct OffenderReport {
+    /// Source IP address.
     pub source: String,
+    /// The pod or node that has this address. Members omit it, and `kubectl getvpn` fills it in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_name: Option<String>,
     /// The Sender-ID of the last of them; unencrypted packets have none.
     #[serde(rename = "senderID")]
     pub sender_id: Option<u32>,
@@ -121,5 +140,6 @@ pub struct OffenderReport {
     pub reason: String,
     /// How many there were.
     pub packets: u64,
+    /// Seconds since the last dropped packet.
     pub last_seen_seconds: u64,
 }

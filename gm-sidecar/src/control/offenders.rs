@@ -9,6 +9,7 @@ use gm_core::offenders::{Offender, last_of_group};
 pub fn of_group(group_id: u32, all: &[Offender], now: Instant) -> Vec<OffenderReport> {
     let report = |last: &Offender| OffenderReport {
         source: last.source.to_string(),
+        source_name: None,
         sender_id: last.sender_id.map(|sender_id| sender_id.0),
         reason: last.offence.label().to_owned(),
         packets: last.packets,
