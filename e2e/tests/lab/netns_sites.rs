@@ -182,9 +182,9 @@ fn addresses_translated_before_the_member_are_named_when_no_permit_covers_them_a
     let text = std::fs::read_to_string(example("quickstart.yaml")).expect("example");
     let (seen, status) = talk_through_translation(&text, "untranslated", false);
     assert!(!seen.iter().any(|packet| packet.esp), "{seen:?}");
-    let findings = diagnosis::diagnose(&diagnosis::Facts {
+    let findings = diagnosis::diagnose(&diagnosis::Snapshot {
         members: vec![("m-1".to_owned(), status)],
-        ..diagnosis::Facts::default()
+        ..diagnosis::Snapshot::default()
     });
     let named = findings
         .iter()

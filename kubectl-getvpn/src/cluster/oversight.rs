@@ -9,13 +9,11 @@ use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 use operator_core::group_member::selector::NO_MATCHING_PODS;
 use operator_core::{labels, names, rbac};
-use serde_json::Value;
 
 use super::connection::{Connection, Kind};
-use super::diagnosis::{Facts, Operators};
+use super::diagnosis::{Operators, Resource, Snapshot};
 use super::error::{ClusterError, is_forbidden};
 use super::system_dump::OPERATOR;
-use super::table::items;
 
 /// Where the operator is unless somebody chose another place.
 const USUAL_NAMESPACE: &str = "getvpn-system";
@@ -25,7 +23,7 @@ const USUAL_NAMESPACE: &str = "getvpn-system";
 /// Errors: What the API server answers, other than a refusal of the operator's objects.
 pub async fn add(
     connection: &Connection,
-    all: &mut BTreeMap<String, Facts>,
+    all: &mut BTreeMap<String, Snapshot>,
 ) -> Result<Option<String>, ClusterError> {
     let without_part = ListParams::default()
         .labels(&format!("!{}", labels::ROLE))
@@ -37,15 +35,15 @@ pub async fn add(
     for pod in pods.map_err(ClusterError::api("list pods"))?.items {
         let namespace = pod.metadata.namespace.clone().unwrap_or_default();
         if let Some(facts) = all.get_mut(&namespace) {
-            facts.others.push(pod.metadata);
+            facts.other_pods.push(pod.metadata);
         }
     }
     for (namespace, facts) in all.iter_mut() {
         let to = connection.within(namespace);
         if facts.resources.iter().any(has_no_pods) {
-            facts.to_come = to_come(&to).await;
+            facts.template_labels = to_come(&to).await;
         }
-        facts.refused = refused(&to, facts).await;
+        facts.create_failures = refused(&to, facts).await;
     }
     let lease = format!("metadata.name={}", rbac::LEASE);
     let operators = Operators {
@@ -55,7 +53,7 @@ pub async fn add(
     let now = runtime::clock::since_epoch().as_secs();
     let now = i64::try_from(now).unwrap_or(i64::MAX);
     for (namespace, facts) in all {
-        facts.unattended = operators.judge(namespace, now);
+        facts.operator_finding = operators.check(namespace, now);
     }
     let blind = operators.pods.is_none() && operators.leases.is_none();
     Ok(blind.then(|| {
@@ -64,7 +62,7 @@ pub async fn add(
 }
 
 /// Marks the namespaces that are labelled to be protected, if the user may list namespaces.
-pub async fn add_labelled(connection: &Connection, all: &mut BTreeMap<String, Facts>) {
+pub async fn add_labelled(connection: &Connection, all: &mut BTreeMap<String, Snapshot>) {
     let labelled =
         ListParams::default().labels(&format!("{}={}", labels::INJECTION, labels::PROTECT));
     let namespaces = Api::<Namespace>::all(connection.client.clone());
@@ -79,8 +77,12 @@ pub async fn add_labelled(connection: &Connection, all: &mut BTreeMap<String, Fa
 }
 
 /// Whether a GroupMember chooses no pod that there is.
-fn has_no_pods(object: &Value) -> bool {
-    items(&object["status"]["conditions"]).any(|one| one["type"] == NO_MATCHING_PODS)
+fn has_no_pods(object: &Resource) -> bool {
+    object
+        .conditions()
+        .into_iter()
+        .flatten()
+        .any(|one| one.type_ == NO_MATCHING_PODS)
 }
 
 /// Labels of the pods that workloads of a namespace make. Who may not read workloads learns nothing of them.
@@ -106,15 +108,22 @@ async fn to_come(to: &Connection) -> Vec<BTreeMap<String, String>> {
 }
 
 /// Sets of key servers that lack pods, with the last refusal of one.
-async fn refused(to: &Connection, facts: &Facts) -> Vec<(String, String)> {
-    let groups = facts.resources.iter().filter(|object| {
-        let wanted = object["spec"]["keyServers"]["replicas"].as_u64();
-        let there = object["status"]["keyServers"]["replicas"].as_u64();
-        object["kind"] == "GetVpnGroup" && wanted.is_some_and(|wanted| there < Some(wanted))
-    });
+async fn refused(to: &Connection, facts: &Snapshot) -> Vec<(String, String)> {
+    let groups = facts
+        .resources
+        .iter()
+        .filter_map(Resource::as_group)
+        .filter(|group| {
+            let desired = group.spec.key_servers.as_ref().map(|spec| spec.replicas);
+            let status = group
+                .status
+                .as_ref()
+                .and_then(|status| status.key_servers.as_ref());
+            status.map(|status| status.replicas) < desired
+        });
     let mut found = Vec::new();
     for group in groups {
-        let set = names::key_servers(group["metadata"]["name"].as_str().unwrap_or_default());
+        let set = names::key_servers(&group.name_any());
         let which = format!(
             "involvedObject.kind=StatefulSet,involvedObject.name={set},reason=FailedCreate"
         );
@@ -153,7 +162,7 @@ async fn readable<K: Kind>(
 #[cfg(test)]
 mod tests {
     use kube::{Client, Config};
-    use serde_json::json;
+    use serde_json::{Value, json};
     use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
     use tokio::net::TcpListener;
 
@@ -206,13 +215,13 @@ mod tests {
     #[tokio::test]
     async fn who_may_not_see_the_operator_gets_a_note_and_no_fault() {
         for refuses in [true, false] {
-            let mut all = BTreeMap::from([("shop".to_owned(), Facts::default())]);
+            let mut all = BTreeMap::from([("shop".to_owned(), Snapshot::default())]);
             let to = connection(refuses).await;
             let note = add(&to, &mut all).await.expect("answers");
             let facts = &all["shop"];
-            assert_eq!(facts.others.len(), 1);
+            assert_eq!(facts.other_pods.len(), 1);
             assert_eq!(note.is_some(), refuses, "{note:?}");
-            assert_eq!(facts.unattended.is_none(), refuses, "{facts:?}");
+            assert_eq!(facts.operator_finding.is_none(), refuses, "{facts:?}");
         }
     }
 }

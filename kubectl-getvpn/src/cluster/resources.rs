@@ -21,7 +21,7 @@ use super::key_servers::KeyServers;
 use super::table::{Column, items, span};
 use super::{member, reference};
 
-pub use cooperation::{KEY_SERVERS, key_server_rows};
+pub use cooperation::{KEY_SERVERS, key_server_rows, key_server_rows_for};
 
 /// The annotation in which kubectl repeats an object.
 pub(super) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";

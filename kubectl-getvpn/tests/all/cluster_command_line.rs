@@ -392,3 +392,21 @@ fn policies_that_let_encrypted_packets_through_are_printed_as_kubectl_takes_them
     let (_, said, _) = run(&server, &["netpol"]);
     assert!(said.contains("kind: List"), "{said}");
 }
+
+#[test]
+fn diagnose_reports_an_invalid_group_and_checks_the_others() {
+    let server = ApiServer::start(|line| {
+        if line.contains(GROUPS) {
+            let mut invalid = group("shop", "lan");
+            invalid["spec"]["rekey"] = json!({"transport": "Anycast"});
+            list(&[invalid, group("shop", "wan")])
+        } else {
+            list(&[])
+        }
+    });
+    let (code, stdout, stderr) = run(&server, &["diagnose"]);
+    assert_eq!(code, 3, "{stderr}");
+    for expected in ["GetVpnGroup/lan  ParseFailed", "Anycast", "GetVpnGroup/wan"] {
+        assert!(stdout.contains(expected), "{stdout}");
+    }
+}

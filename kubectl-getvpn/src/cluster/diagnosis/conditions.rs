@@ -1,23 +1,57 @@
-//! What the conditions of resources tell.
+//! Checks the status conditions of custom resources.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta};
+use operator_core::association::ACCEPTED;
+use operator_core::conditions::{MIGRATED, READY, RECONCILING};
 use operator_core::group_member::coverage::{NO_PERMIT_RULE, TRAFFIC_IN_CLEAR};
 use operator_core::group_member::pods::NODE_AGENT_UNAVAILABLE;
 use operator_core::group_member::selector::SELECTOR_FITS_NO_POD;
-use operator_core::key_server::status::KEY_SERVER_MISMATCH;
+use operator_core::group_member::status::{
+    INJECTION_ALLOWED, POLICY_IN_SYNC, REGISTERED, VERSION_CURRENT,
+};
+use operator_core::key_server::status::{
+    KEY_SERVER_MISMATCH, KEY_SERVERS_AVAILABLE, KEYS_CURRENT, POLICY_ACCEPTED, SIGNING_KEY_READY,
+};
 use operator_core::migration::MIGRATING;
+use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Finding, Severity, about, items, named, text};
-use crate::cluster::resources::condition;
+use super::finding::{Finding, Recorder, Severity};
+use super::resource::Resource;
 
-/// Reasons of conditions that hold and yet deserve a look, and their runbooks.
-const TELLING_REASONS: &[(&str, &str)] = &[
+/// Condition types that are healthy when `True`. All others but `Reconciling` then mean a problem.
+const POSITIVE_TYPES: &[&str] = &[
+    READY,
+    KEY_SERVERS_AVAILABLE,
+    POLICY_ACCEPTED,
+    SIGNING_KEY_READY,
+    KEYS_CURRENT,
+    ACCEPTED,
+    INJECTION_ALLOWED,
+    REGISTERED,
+    POLICY_IN_SYNC,
+    VERSION_CURRENT,
+    MIGRATED,
+];
+/// Condition types whose problems are errors rather than warnings.
+const ERROR_TYPES: &[&str] = &[
+    KEYS_CURRENT,
+    KEY_SERVERS_AVAILABLE,
+    POLICY_ACCEPTED,
+    ACCEPTED,
+    TRAFFIC_IN_CLEAR,
+];
+/// Reasons that are errors in a condition of any type.
+const ERROR_REASONS: &[&str] = &[KEY_SERVER_MISMATCH, NODE_AGENT_UNAVAILABLE];
+
+/// Reasons that cause a warning even in a healthy condition, each with its runbook.
+const AT_RISK_REASONS: &[(&str, &str)] = &[
     ("QuorumAtRisk", "quorum-at-risk"),
     ("KeyServersCutOff", "quorum-at-risk"),
     ("SenderSpaceLow", "sender-space-low"),
 ];
 
-/// What to do about reasons of which an object's Events tell nothing.
+/// Remedies for reasons that the object's Events do not explain.
 const REMEDIES: &[(&str, &str)] = &[
     (
         MIGRATING,
@@ -25,11 +59,11 @@ const REMEDIES: &[(&str, &str)] = &[
     ),
     (
         KEY_SERVER_MISMATCH,
-        "delete the PersistentVolumeClaim and the pod of the key server that is not admitted, as docs/how-to/runbooks/quorum-at-risk.md shows: with an empty volume it joins the others",
+        "delete the PersistentVolumeClaim and the pod of the key server that is not admitted, so that it rejoins with an empty volume; see docs/how-to/runbooks/quorum-at-risk.md",
     ),
     (
         NODE_AGENT_UNAVAILABLE,
-        "`kubectl get pods -A -o wide -l getvpn.dev/role=node-agent` shows the agents; start the one of that node, or move the pods to another node",
+        "`kubectl get pods -A -o wide -l getvpn.dev/role=node-agent` shows the agents; start the agent on that node, or move the pods to another node",
     ),
     (
         NO_PERMIT_RULE,
@@ -37,84 +71,120 @@ const REMEDIES: &[(&str, &str)] = &[
     ),
     (
         SELECTOR_FITS_NO_POD,
-        "`kubectl get pods --show-labels` shows the labels that there are; correct `spec.podSelector.matchLabels`, or delete the GroupMember if it is for no pod any more",
+        "`kubectl get pods --show-labels` shows the pods' labels; correct `spec.podSelector.matchLabels`, or delete the GroupMember if it is no longer needed",
     ),
 ];
 
-/// Conditions whose `False`, or whose presence, is bad.
-pub(super) fn diagnose(object: &Value, findings: &mut Vec<Finding>) {
-    let conditions = || items(&object["status"]["conditions"]);
-    let (kind, name) = (text(&object["kind"]), text(&object["metadata"]["name"]));
-    // A GroupMember of another namespace is named `NAMESPACE/NAME`.
+/// The GroupMembers in the row of a named group, or the error from listing them.
+#[derive(Deserialize)]
+#[serde(untagged, rename_all_fields = "camelCase")]
+enum GroupRow {
+    Listed { group_members: Vec<MemberSummary> },
+    Failed { group_members_error: String },
+}
+
+#[derive(Deserialize)]
+struct MemberSummary {
+    metadata: ObjectMeta,
+    status: StatusSummary,
+}
+
+#[derive(Deserialize)]
+struct StatusSummary {
+    conditions: Option<Vec<Condition>>,
+}
+
+/// Checks the conditions of a resource, or reports that it is invalid.
+pub(super) fn check(resource: &Resource, findings: &mut Vec<Finding>) {
+    let (kind, name) = (resource.kind(), resource.name());
+    match resource.conditions() {
+        Ok(conditions) => check_conditions(kind, name, conditions, findings),
+        Err(error) => Recorder::new(kind, name, findings).parse_failure("the resource", error),
+    }
+}
+
+/// Checks the conditions of the GroupMembers in a group's row.
+pub(super) fn check_group_members(group: &str, row: &Value, findings: &mut Vec<Finding>) {
+    let mut recorder = Recorder::new("GetVpnGroup", group, findings);
+    match GroupRow::deserialize(row) {
+        Ok(GroupRow::Listed { group_members }) => {
+            for member in group_members {
+                let name = member.metadata.name.unwrap_or_default();
+                let conditions = member.status.conditions.unwrap_or_default();
+                check_conditions("GroupMember", &name, &conditions, findings);
+            }
+        }
+        Ok(GroupRow::Failed {
+            group_members_error: error,
+        }) => {
+            let message =
+                format!("cannot list the GroupMembers, so they were not checked: {error}");
+            let remedy = "run the command with permission to `list` groupmembers";
+            recorder.warning("GroupMembersUnread", &message, remedy);
+        }
+        Err(error) => recorder.parse_failure("the list of GroupMembers", &error),
+    }
+}
+
+fn check_conditions(kind: &str, name: &str, conditions: &[Condition], findings: &mut Vec<Finding>) {
+    let mut recorder = Recorder::new(kind, name, findings);
+    if conditions.is_empty() {
+        let message = "the operator has not reconciled this resource yet";
+        let remedy = "check that the operator is running and watches this namespace: `kubectl get pods -A -l app.kubernetes.io/component=operator`";
+        return recorder.warning("NotObserved", message, remedy);
+    }
+    for condition in conditions {
+        let (type_, status) = (condition.type_.as_str(), condition.status.as_str());
+        let (reason, message) = (condition.reason.as_str(), &condition.message);
+        let is_positive = POSITIVE_TYPES.contains(&type_);
+        // `Ready` usually repeats the reason of a more specific condition, but not always.
+        let is_duplicate = type_ == READY
+            && conditions.iter().any(|other| {
+                other.type_ != READY && other.type_ != RECONCILING && other.reason == reason
+            });
+        let is_problem = if is_positive {
+            status == "False" && !is_duplicate
+        } else {
+            status == "True" && type_ != RECONCILING
+        };
+        if is_positive
+            && status == "True"
+            && let Some(runbook) = lookup(AT_RISK_REASONS, reason)
+        {
+            let remedy = format!("see docs/how-to/runbooks/{runbook}.md");
+            recorder.warning(reason, message, &remedy);
+        }
+        if is_problem {
+            let severity = if ERROR_TYPES.contains(&type_) || ERROR_REASONS.contains(&reason) {
+                Severity::Error
+            } else {
+                Severity::Warning
+            };
+            let message = format!("{type_} is {status}: {message}");
+            let remedy =
+                lookup(REMEDIES, reason).map_or_else(|| default_remedy(kind, name), str::to_owned);
+            recorder.add(severity, reason, &message, &remedy);
+        }
+    }
+    let ready = conditions.iter().find(|condition| condition.type_ == READY);
+    if kind == "GetVpnGroup" && ready.is_none_or(|ready| ready.status == "Unknown") {
+        let remedy = "wait, or check the key servers with `kubectl getvpn keyservers`";
+        recorder.warning("NotReadyYet", "the Ready condition is Unknown", remedy);
+    }
+}
+
+fn lookup(table: &[(&str, &'static str)], reason: &str) -> Option<&'static str> {
+    table
+        .iter()
+        .find_map(|&(key, value)| (key == reason).then_some(value))
+}
+
+fn default_remedy(kind: &str, name: &str) -> String {
+    // A GroupMember in another namespace is named `NAMESPACE/NAME`.
     let name = match name.split_once('/') {
         Some((namespace, name)) => format!("{name} -n {namespace}"),
         None => name.to_owned(),
     };
-    let mut found = about(named(object), findings);
-    if conditions().next().is_none() {
-        let message = "the operator has not looked at it yet";
-        let remedy = "does the operator run, and does it serve this namespace? `kubectl get pods -A -l app.kubernetes.io/component=operator`";
-        return found.warning("NotObserved", message, remedy);
-    }
-    for one in conditions() {
-        let (reason, message) = (text(&one["reason"]), text(&one["message"]));
-        let (aspect, status) = (text(&one["type"]), text(&one["status"]));
-        let positive = matches!(
-            aspect,
-            "Ready"
-                | "KeyServersAvailable"
-                | "PolicyAccepted"
-                | "SigningKeyReady"
-                | "KeysCurrent"
-                | "Accepted"
-                | "InjectionAllowed"
-                | "Registered"
-                | "PolicyInSync"
-                | "VersionCurrent"
-                | "Migrated"
-        );
-        // `Ready` repeats what another condition says with the cause, but for a few causes of its own.
-        let repeated = aspect == "Ready"
-            && conditions().any(|other| {
-                other["type"] != "Ready"
-                    && other["type"] != "Reconciling"
-                    && other["reason"] == one["reason"]
-            });
-        let bad = if positive {
-            status == "False" && !repeated
-        } else {
-            status == "True" && aspect != "Reconciling"
-        };
-        let telling = TELLING_REASONS.iter().find(|(known, _)| *known == reason);
-        if let Some((_, runbook)) = telling.filter(|_| positive && status == "True") {
-            let remedy = format!("see docs/how-to/runbooks/{runbook}.md");
-            found.warning(reason, message, &remedy);
-        }
-        if bad {
-            let urgent = matches!(
-                aspect,
-                "KeysCurrent"
-                    | "KeyServersAvailable"
-                    | "PolicyAccepted"
-                    | "Accepted"
-                    | TRAFFIC_IN_CLEAR
-            );
-            let severity =
-                if urgent || [KEY_SERVER_MISMATCH, NODE_AGENT_UNAVAILABLE].contains(&reason) {
-                    Severity::Error
-                } else {
-                    Severity::Warning
-                };
-            let message = format!("{aspect} is {status}: {message}");
-            let kind = kind.to_lowercase();
-            let events = format!("`kubectl describe {kind} {name}` shows its Events");
-            let known = REMEDIES.iter().find(|(known, _)| *known == reason);
-            let remedy = known.map_or(events.as_str(), |(_, remedy)| remedy);
-            found.add(severity, reason, &message, remedy);
-        }
-    }
-    if kind == "GetVpnGroup" && condition(object, "Ready") == "Unknown" {
-        let remedy = "wait, or look at its key servers: `kubectl getvpn keyservers`";
-        found.warning("NotReadyYet", "its condition Ready is Unknown", remedy);
-    }
+    let kind = kind.to_lowercase();
+    format!("`kubectl describe {kind} {name}` shows its Events")
 }

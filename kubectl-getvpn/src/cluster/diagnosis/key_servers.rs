@@ -1,32 +1,68 @@
-//! What key servers answer, or that they do not.
+//! Checks that key servers respond and have a quorum.
 
+use crds::admin::status::ServerRole;
+use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Finding, about, text};
+use super::finding::{Finding, Recorder};
 
-/// Findings about a row of a key server.
-pub(super) fn diagnose(row: &Value, findings: &mut Vec<Finding>) {
-    if row["forbidden"] == true {
-        // That says something of who asks, and nothing of the group.
-        return;
-    }
-    let error = text(&row["error"]);
-    let object = if row["name"].is_null() && !error.is_empty() {
-        format!("GetVpnGroup/{}", text(&row["group"]))
-    } else {
-        format!("Pod/{}", text(&row["name"]))
-    };
-    let mut found = about(object, findings);
-    if !error.is_empty() {
-        let remedy = "`kubectl getvpn logs GROUP` shows what its key servers say";
-        found.error("NoAnswer", error, remedy);
-    } else if row["role"] == "NoQuorum" {
-        let message = "it reaches no majority of the key servers, and mints nothing";
-        let remedy = "see docs/how-to/runbooks/no-primary.md";
-        found.error("NoQuorum", message, remedy);
-    } else if row["reachable"] == false {
-        let remedy =
-            "is TCP 9443 allowed between key servers? See docs/how-to/runbooks/quorum-at-risk.md";
-        found.warning("NotReached", "the primary does not reach it", remedy);
+/// The checked fields of a row from [`crate::cluster::resources::key_server_rows`].
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Row {
+    Failed {
+        group: String,
+        /// The pod; `None` if the error applies to all key servers of the group.
+        name: Option<String>,
+        error: String,
+        #[serde(default)]
+        forbidden: bool,
+    },
+    Responded {
+        name: String,
+        role: ServerRole,
+        reachable: Option<bool>,
+    },
+}
+
+pub(super) fn check(row: &Value, findings: &mut Vec<Finding>) {
+    match Row::deserialize(row) {
+        // The user lacks a permission, which is not a problem of the group.
+        Ok(Row::Failed {
+            forbidden: true, ..
+        }) => {}
+        Ok(Row::Failed {
+            group, name, error, ..
+        }) => {
+            let (kind, name) = name.map_or(("GetVpnGroup", group), |pod| ("Pod", pod));
+            let remedy = "check the key servers' logs with `kubectl getvpn logs GROUP`";
+            Recorder::new(kind, &name, findings).error("NoAnswer", &error, remedy);
+        }
+        Ok(Row::Responded {
+            name,
+            role,
+            reachable,
+        }) => {
+            let mut recorder = Recorder::new("Pod", &name, findings);
+            if role == ServerRole::NoQuorum {
+                let message = "the key server cannot reach a quorum, so it creates no keys";
+                recorder.error(
+                    "NoQuorum",
+                    message,
+                    "see docs/how-to/runbooks/no-primary.md",
+                );
+            } else if reachable == Some(false) {
+                let remedy = "check that TCP 9443 is allowed between key servers; see docs/how-to/runbooks/quorum-at-risk.md";
+                recorder.warning(
+                    "NotReached",
+                    "the primary cannot reach this key server",
+                    remedy,
+                );
+            }
+        }
+        Err(error) => {
+            let name = row["name"].as_str().unwrap_or_default();
+            Recorder::new("Pod", name, findings).parse_failure("the key server's status", &error);
+        }
     }
 }

@@ -1,14 +1,17 @@
-//! What members tell of themselves: their guard, their keys, and the packets they dropped.
+//! Checks the reports of members: firewall rules, keys and dropped packets.
 
-use serde_json::Value;
+use crds::member_report::Report;
+use serde::Deserialize;
 
-use super::{Finding, about, items, text};
+use super::finding::{Finding, Recorder};
+use super::snapshot::Snapshot;
+use crate::cluster::table::items;
 
-/// Drops of the packet path that point at something to repair, and what that is.
-const TELLING_DROPS: &[(&str, &str)] = &[
+/// Drop reasons of the data path that indicate a problem, each with its remedy.
+const DROP_REMEDIES: &[(&str, &str)] = &[
     (
         "outside_time_window",
-        "the sender's time and this member's differ, or the network delays packets: see docs/how-to/runbooks/pseudotime-drift.md",
+        "the pseudotimes of the sender and this member differ, or the network delays packets: see docs/how-to/runbooks/pseudotime-drift.md",
     ),
     (
         "replayed",
@@ -20,11 +23,11 @@ const TELLING_DROPS: &[(&str, &str)] = &[
     ),
     (
         "address_mismatch",
-        "addresses of encrypted packets are translated on the way, often where they leave the pod network: exempt the other members from that, see docs/how-to/gateway.md",
+        "addresses of encrypted packets are translated in transit, often where they leave the pod network: exempt the other members from NAT; see docs/how-to/gateway.md",
     ),
     (
         "volume_exhausted",
-        "the member sealed all that one key may seal before the next one came: raise `traffic.lifetimeKilobytes`",
+        "the member reached a key's volume limit before the next key arrived: raise `traffic.lifetimeKilobytes`",
     ),
     (
         "counter_exhausted",
@@ -32,77 +35,117 @@ const TELLING_DROPS: &[(&str, &str)] = &[
     ),
 ];
 
-/// For how many seconds a source of unencrypted packets is worth a look: later it has ended, or speaks encrypted.
+/// Time for which a source of unencrypted packets is reported. An older one has stopped sending or
+/// started encrypting.
 const RECENT_SECONDS: u64 = 600;
 
-/// Findings about the member in `pod`.
-pub(super) fn diagnose(pod: &str, state: &Value, findings: &mut Vec<Finding>) {
-    let mut found = about(format!("Pod/{pod}"), findings);
-    let guard = &state["guard"];
-    if guard["installed"] == false {
-        let message = "its firewall rules are not in the kernel";
-        let remedy = "restart the pod; keep the log of its sidecar";
-        found.error("NoGuard", message, remedy);
+/// Checks all members and returns the reports that could be parsed, each with its pod's name.
+pub(super) fn check<'a>(
+    snapshot: &'a Snapshot,
+    findings: &mut Vec<Finding>,
+) -> Vec<(&'a str, Report)> {
+    for (pod, error) in &snapshot.unreachable_members {
+        let message = format!("the member is running, but querying its status failed: {error}");
+        let remedy = format!(
+            "check `kubectl getvpn logs {pod}`; the query needs permission to `create` pods/exec"
+        );
+        Recorder::new("Pod", pod, findings).warning("SidecarSilent", &message, &remedy);
     }
-    for group in items(&state["groups"]).filter(|it| it["registered"] == false) {
-        let last = match text(&group["lastError"]) {
-            "" => "no attempt has ended yet",
-            last => last,
-        };
+    let mut reports = Vec::new();
+    for (pod, json) in &snapshot.members {
+        let mut recorder = Recorder::new("Pod", pod, findings);
+        match Report::deserialize(json) {
+            Ok(report) => {
+                // Older members omit this list, which `Report` cannot distinguish from an empty
+                // one. Without it, all drops are reported regardless of their age.
+                let lists_senders =
+                    items(&json["groups"]).any(|group| group["lastOffenders"].is_array());
+                check_report(&report, &mut recorder);
+                check_unencrypted_drops(&report, lists_senders, &mut recorder);
+                reports.push((pod.as_str(), report));
+            }
+            Err(error) => recorder.parse_failure("the member's report", &error),
+        }
+    }
+    reports
+}
+
+fn check_report(report: &Report, recorder: &mut Recorder<'_>) {
+    let firewall = &report.guard;
+    if !firewall.installed {
+        let message = "the member's firewall rules are not installed";
+        recorder.error(
+            "NoGuard",
+            message,
+            "save the member's log, then restart the pod",
+        );
+    }
+    for group in report.groups.iter().filter(|group| !group.registered) {
+        let cause = group
+            .last_error
+            .as_deref()
+            .unwrap_or("no registration attempt has finished yet");
         let message = format!(
-            "it has no keys of group number {}: {last}",
-            group["groupID"]
+            "the member has no keys for group {}: {cause}",
+            group.group_id
         );
         let remedy = "see docs/how-to/runbooks/members-unregistered.md";
-        found.error("NotRegistered", &message, remedy);
+        recorder.error("NotRegistered", &message, remedy);
     }
-    for (reason, remedy) in TELLING_DROPS {
-        if let Some(count @ 1..) = state["drops"][*reason].as_u64() {
-            let message = format!("{count} packets were dropped for `{reason}` since it started");
-            found.warning(reason, &message, remedy);
+    for (reason, remedy) in DROP_REMEDIES {
+        if let Some(count @ 1..) = report.drops.get(*reason) {
+            let message =
+                format!("{count} packets were dropped as `{reason}` since the member started");
+            recorder.warning(reason, &message, remedy);
         }
     }
-    if let Some(count @ 1..) = guard["unmatched"]["unmatched_outbound"].as_u64() {
-        let examples = items(&guard["unmatchedExamples"]).take(3).map(text);
+    if let Some(count @ 1..) = firewall.unmatched.get("unmatched_outbound") {
+        let examples = firewall
+            .unmatched_examples
+            .iter()
+            .take(3)
+            .map(String::as_str);
         let message = format!(
-            "{count} packets for addresses that a permit covers came from addresses that none covers, and were not encrypted: {}",
+            "{count} packets were not encrypted because a Permit rule matches their destination but none matches their source: {}",
             Vec::from_iter(examples).join(", ")
         );
-        let remedy = "if addresses are translated before the member, permit the translated ones; if these may be clear, deny them";
-        found.warning("UnmatchedSource", &message, remedy);
-    }
-    for (rule, count) in guard["drops"].as_object().into_iter().flatten() {
-        if rule.starts_with("clear_")
-            && let Some(count @ 1..) = count.as_u64()
-            && let Some(from) = senders(state, rule)
-        {
-            let message = format!(
-                "{count} unencrypted packets of protected flows were dropped by its kernel{from}"
-            );
-            found.warning(rule, &message, "see docs/how-to/runbooks/clear-traffic.md");
-        }
+        let remedy = "if NAT is applied before the member, permit the translated addresses; if these packets may stay unencrypted, add a Deny rule";
+        recorder.warning("UnmatchedSource", &message, remedy);
     }
 }
 
-/// Who sent unencrypted lately; `None` when that is over. Nothing is known of what the pod itself wanted to send, and of
-/// what sidecars drop that do not name the senders.
-fn senders(state: &Value, rule: &str) -> Option<String> {
-    let groups = || items(&state["groups"]);
-    if rule != "clear_inbound" || !groups().any(|group| group["lastOffenders"].is_array()) {
-        return Some(String::new());
+fn check_unencrypted_drops(report: &Report, lists_senders: bool, recorder: &mut Recorder<'_>) {
+    for (rule, &count) in &report.guard.drops {
+        if !rule.starts_with("clear_") || count == 0 {
+            continue;
+        }
+        let mut message =
+            format!("the firewall dropped {count} unencrypted packets of protected flows");
+        // Senders are recorded only for inbound packets.
+        if rule == "clear_inbound" && lists_senders {
+            let senders = recent_senders(report);
+            if senders.is_empty() {
+                continue;
+            }
+            message = format!("{message}, most recently from {}", senders.join(", "));
+        }
+        recorder.warning(rule, &message, "see docs/how-to/runbooks/clear-traffic.md");
     }
-    let recent: Vec<String> = groups()
-        .flat_map(|group| items(&group["lastOffenders"]))
-        .filter(|offender| offender["reason"] == "clear")
-        .filter_map(|offender| {
-            let ago = offender["lastSeenSeconds"].as_u64()?;
-            let address = text(&offender["source"]);
-            let source = match offender["sourceName"].as_str() {
-                Some(name) => format!("{name} ({address})"),
-                None => address.to_owned(),
-            };
-            (ago <= RECENT_SECONDS).then(|| format!("{source} {ago} s ago"))
+}
+
+/// Describes each source that sent unencrypted packets within [`RECENT_SECONDS`].
+fn recent_senders(report: &Report) -> Vec<String> {
+    report
+        .groups
+        .iter()
+        .flat_map(|group| &group.last_offenders)
+        .filter(|sender| sender.reason == "clear" && sender.last_seen_seconds <= RECENT_SECONDS)
+        .map(|sender| {
+            let (address, age) = (&sender.source, sender.last_seen_seconds);
+            match &sender.source_name {
+                Some(name) => format!("{name} ({address}) {age} s ago"),
+                None => format!("{address} {age} s ago"),
+            }
         })
-        .collect();
-    (!recent.is_empty()).then(|| format!(", the last ones from {}", recent.join(", ")))
+        .collect()
 }

@@ -1,50 +1,47 @@
-//! Pods and GroupMembers that do not fit together: who sends unencrypted without a sidecar, and who stayed a member without
-//! a GroupMember.
+//! Checks for selected pods that lack a sidecar, and for members whose GroupMember was deleted.
 
 use std::collections::BTreeMap;
 
 use crds::v1alpha1::GroupMember;
-use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use operator_core::group_member::pods::{is_left_behind, without_sidecar};
 use operator_core::labels;
 use operator_core::protection::MEMBER;
 use operator_core::selection::Selectors;
-use serde::Deserialize;
-use serde_json::Value;
 
-use super::{Facts, Finding, about, items, text};
+use super::finding::{Finding, Recorder};
+use super::snapshot::Snapshot;
 
-/// Findings about the pods of a namespace.
-pub(super) fn diagnose(facts: &Facts, findings: &mut Vec<Finding>) {
-    let objects = facts.resources.iter();
-    let objects: Vec<&Value> = objects.filter(|it| it["kind"] == "GroupMember").collect();
-    let members = objects
+pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
+    let members: Option<Vec<GroupMember>> = snapshot
+        .resources
         .iter()
-        .map(|object| GroupMember::deserialize(*object));
-    // A newer kind may choose pods in a way that is not known here.
-    let Ok(members) = members.collect::<Result<Vec<GroupMember>, _>>() else {
+        .filter(|resource| resource.kind() == "GroupMember")
+        .map(|resource| resource.as_member().cloned())
+        .collect();
+    // A GroupMember from a newer release may select any pod. Its parse failure is already reported.
+    let Some(members) = members else {
         return;
     };
     let selectors = Selectors::new(&members);
-    if facts.has_protect_label && selectors.named(MEMBER).is_none() {
-        let message = "the namespace is labelled to be protected, and this GroupMember is missing, so new pods are refused";
+    if snapshot.has_protect_label && selectors.named(MEMBER).is_none() {
+        let message = "the namespace is labelled for protection but this GroupMember is missing, so new pods are rejected";
         let remedy = "`kubectl get events --field-selector reason=NotProtected` names the missing prerequisite";
-        about(format!("GroupMember/{MEMBER}"), findings).error("NotProtected", message, remedy);
+        Recorder::new("GroupMember", MEMBER, findings).error("NotProtected", message, remedy);
     }
-    left_behind(facts, &selectors, findings);
-    for (object, member) in objects.into_iter().zip(&members) {
+    check_orphans(snapshot, &selectors, findings);
+    for member in &members {
         let name = member.name_any();
-        let told = || items(&object["status"]["conditions"]).map(|it| text(&it["message"]));
-        let pods: Vec<String> = without_sidecar(&facts.others, &name, &selectors)
+        let conditions = || member.status.iter().flat_map(|status| &status.conditions);
+        let pods: Vec<String> = without_sidecar(&snapshot.other_pods, &name, &selectors)
             .into_iter()
             .map(|pod| format!("`{pod}`"))
-            .filter(|pod| !told().any(|told| told.contains(pod)))
+            .filter(|pod| !conditions().any(|condition| condition.message.contains(pod)))
             .collect();
         if !pods.is_empty() {
             let message = format!(
-                "{} that it chooses have no sidecar and send unencrypted: {}",
-                count(pods.len()),
+                "the GroupMember selects {} without a sidecar, whose traffic is unencrypted: {}",
+                format_pod_count(pods.len()),
                 pods.join(", ")
             );
             let remedy = format!(
@@ -52,34 +49,34 @@ pub(super) fn diagnose(facts: &Facts, findings: &mut Vec<Finding>) {
                 labels::INJECTION,
                 labels::ENABLED
             );
-            about(format!("GroupMember/{name}"), findings).error("NoSidecar", &message, &remedy);
+            Recorder::new("GroupMember", &name, findings).error("NoSidecar", &message, &remedy);
         }
     }
 }
 
-/// Pods that became members by a GroupMember that is gone, and that no other one has taken over.
-fn left_behind(facts: &Facts, members: &Selectors<'_>, findings: &mut Vec<Finding>) {
-    let mut left: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let pods = facts.pods.iter().filter_map(|it| Pod::deserialize(it).ok());
+/// Reports pods whose GroupMember was deleted and that no other GroupMember selects.
+fn check_orphans(snapshot: &Snapshot, members: &Selectors<'_>, findings: &mut Vec<Finding>) {
+    let mut orphans: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let pods = snapshot.pods.iter();
     for pod in pods.filter(|pod| is_left_behind(pod, members)) {
         let names = pod.labels().keys();
         for member in names.filter_map(|label| label.strip_prefix(labels::MEMBERSHIP_PREFIX)) {
-            let pods = left.entry(member.to_owned()).or_default();
+            let pods = orphans.entry(member.to_owned()).or_default();
             pods.push(format!("`{}`", pod.name_any()));
         }
     }
-    for (member, pods) in left {
+    for (member, pods) in orphans {
         let message = format!(
-            "it is not there any more, and {} that joined by it are still members, with every new key: {}",
-            count(pods.len()),
+            "the GroupMember was deleted, but every new key is still sent to {} that joined through it: {}",
+            format_pod_count(pods.len()),
             pods.join(", ")
         );
-        let remedy = "create a GroupMember that chooses them, under any name, or they lose Services whose pods change; to end their membership restart them (`kubectl rollout restart`), or with `placement: Node` label them `getvpn.dev/inject=disabled`, after which they send unencrypted, then `kubectl getvpn rekey GROUP --replace`";
-        about(format!("GroupMember/{member}"), findings).error("GroupMemberGone", &message, remedy);
+        let remedy = "create a GroupMember of any name that selects them, or they lose access to Services whose pods change. To remove them from the group instead, restart them (`kubectl rollout restart`) or, with `placement: Node`, label them `getvpn.dev/inject=disabled`; their traffic is then unencrypted. Afterwards run `kubectl getvpn rekey GROUP --replace`";
+        Recorder::new("GroupMember", &member, findings).error("GroupMemberGone", &message, remedy);
     }
 }
 
-fn count(pods: usize) -> String {
+fn format_pod_count(pods: usize) -> String {
     if pods == 1 {
         "1 pod".to_owned()
     } else {
@@ -90,14 +87,15 @@ fn count(pods: usize) -> String {
 #[cfg(test)]
 mod tests {
     use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
-    use super::super::diagnose;
+    use super::super::test_support::{parse, resource};
+    use super::super::{Resource, diagnose};
     use super::*;
 
-    /// A GroupMember for pods with `app: NAME`, of which the operator last said `message`.
-    fn member(name: &str, message: &str) -> Value {
-        json!({
+    /// Returns a GroupMember that selects `app: NAME` and has `message` in its Ready condition.
+    fn member(name: &str, message: &str) -> Resource {
+        resource(json!({
             "apiVersion": "getvpn.dev/v1alpha1",
             "kind": "GroupMember",
             "metadata": {"name": name},
@@ -106,81 +104,83 @@ mod tests {
                 "type": "Ready", "status": "True", "reason": "Ready", "message": message,
                 "lastTransitionTime": "2026-01-01T00:00:00Z",
             }]},
-        })
+        }))
     }
 
-    fn metadata(name: &str, app: &str, more: &Value) -> Value {
+    fn metadata(name: &str, app: &str, extra_labels: &Value) -> Value {
         let mut labels = json!({"app": app});
-        for (label, value) in more.as_object().expect("labels") {
+        for (label, value) in extra_labels.as_object().expect("labels") {
             labels[label] = value.clone();
         }
         json!({"name": name, "labels": labels})
     }
 
-    fn found(facts: &Facts) -> Vec<(String, String, String)> {
-        let findings = diagnose(facts).into_iter();
+    fn summarize(snapshot: &Snapshot) -> Vec<(String, String, String)> {
+        let findings = diagnose(snapshot).into_iter();
         findings
-            .map(|it| (it.object, it.reason, it.message))
+            .map(|finding| (finding.object, finding.reason, finding.message))
             .collect()
     }
 
     #[test]
-    fn pods_whose_group_member_is_gone_are_named_until_another_one_chooses_them() {
+    fn pods_whose_group_member_is_gone_are_named_until_another_one_selects_them() {
         let joined = json!({"getvpn.dev/role": "member", "member.getvpn.dev/all": ""});
-        let pod = |name: &str, phase: &str| json!({"metadata": metadata(name, "web", &joined), "status": {"phase": phase}});
-        let with = |members: &[&str]| {
-            found(&Facts {
+        let pod = |name: &str, phase: &str| {
+            parse(json!({"metadata": metadata(name, "web", &joined), "status": {"phase": phase}}))
+        };
+        let check_with = |members: &[&str]| {
+            summarize(&Snapshot {
                 resources: members.iter().map(|name| member(name, "")).collect(),
                 pods: vec![
                     pod("web-0", "Running"),
                     pod("web-1", "Running"),
                     pod("job", "Succeeded"),
                 ],
-                ..Facts::default()
+                ..Snapshot::default()
             })
         };
         for others in [&[][..], &["db"]] {
-            let found = with(others);
-            assert_eq!(found.len(), 1, "{found:?}");
-            let (object, reason, message) = &found[0];
+            let findings = check_with(others);
+            assert_eq!(findings.len(), 1, "{findings:?}");
+            let (object, reason, message) = &findings[0];
             assert_eq!(
                 (object.as_str(), reason.as_str()),
                 ("GroupMember/all", "GroupMemberGone")
             );
             assert!(message.ends_with("`web-0`, `web-1`"), "{message}");
         }
-        assert_eq!(with(&["all"]), [], "it is there");
-        assert_eq!(with(&["web"]), [], "it has another name now");
+        assert_eq!(check_with(&["all"]), [], "still exists");
+        assert_eq!(check_with(&["web"]), [], "renamed");
     }
 
     #[test]
     fn a_pod_that_should_have_a_sidecar_and_has_none_is_found_without_the_operator() {
-        let with = |told: &str, more: &Value| {
+        let check_with = |message: &str, extra_labels: &Value| {
             let pod: ObjectMeta =
-                serde_json::from_value(metadata("web-0", "web", more)).expect("metadata");
-            found(&Facts {
-                resources: vec![member("web", told)],
-                others: vec![pod],
-                ..Facts::default()
+                serde_json::from_value(metadata("web-0", "web", extra_labels)).expect("metadata");
+            summarize(&Snapshot {
+                resources: vec![member("web", message)],
+                other_pods: vec![pod],
+                ..Snapshot::default()
             })
         };
-        let found = with("every pod is in order", &json!({}));
-        assert_eq!(found.len(), 1, "{found:?}");
+        let findings = check_with("every pod is healthy", &json!({}));
+        assert_eq!(findings.len(), 1, "{findings:?}");
         assert_eq!(
-            (found[0].0.as_str(), found[0].1.as_str()),
+            (findings[0].0.as_str(), findings[0].1.as_str()),
             ("GroupMember/web", "NoSidecar")
         );
-        assert!(found[0].2.contains("`web-0`"), "{found:?}");
+        assert!(findings[0].2.contains("`web-0`"), "{findings:?}");
         assert_eq!(
-            with("1 pod has no sidecar: `web-0`", &json!({})),
+            check_with("1 pod has no sidecar: `web-0`", &json!({})),
             [],
-            "the operator says it"
+            "already reported by the operator"
         );
         assert_eq!(
-            with("", &json!({"getvpn.dev/inject": "disabled"})),
+            check_with("", &json!({"getvpn.dev/inject": "disabled"})),
             [],
-            "it is meant"
+            "opted out"
         );
-        assert_eq!(with("", &json!({"app": "fax"})), [], "it is not chosen");
+        assert_eq!(check_with("", &json!({"app": "fax"})), [], "not selected");
     }
 }

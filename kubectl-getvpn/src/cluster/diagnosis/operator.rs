@@ -1,35 +1,37 @@
-//! Whether anybody looks after a namespace: without an operator conditions stay as they were, and new pods get no sidecar.
+//! Checks that an operator manages a namespace. Without one, conditions become stale and new pods
+//! get no sidecar.
 
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
-use super::{Finding, Severity};
+use super::finding::{Finding, Severity};
 
-/// Seconds by which this machine's time and the cluster's may differ.
-const MARGIN_SECONDS: i64 = 60;
-/// How an operator is told of the namespaces that it looks after: as an argument, or by its environment.
-const WATCHED: (&str, &str) = ("--watch-namespace", "GETVPN_WATCH_NAMESPACES");
+/// Tolerated clock skew between this machine and the cluster.
+const MAX_CLOCK_SKEW_SECONDS: i64 = 60;
+/// The flag and the environment variable that restrict an operator to some namespaces.
+const WATCH_OPTION: (&str, &str) = ("--watch-namespace", "GETVPN_WATCH_NAMESPACES");
 
-/// What could be seen of operators.
+/// The operator objects that are visible to the user.
 #[derive(Clone, Debug, Default)]
 pub struct Operators {
-    /// Their pods; `None` when they may not be read.
+    /// Operator pods; `None` if the user may not list them.
     pub pods: Option<Vec<Pod>>,
-    /// Their Leases; `None` when they may not be read.
+    /// Leader election Leases; `None` if the user may not list them.
     pub leases: Option<Vec<Lease>>,
 }
 
 impl Operators {
-    /// What is wrong for a namespace at `now`, in seconds of UNIX time. What may not be read is taken for good.
-    pub fn judge(&self, namespace: &str, now: i64) -> Option<Finding> {
-        let found = |reason: &str, message: String, remedy: &str| {
+    /// Returns a finding if no operator manages `namespace` at `now`, in seconds of Unix time.
+    /// Objects that the user may not list are assumed to be healthy.
+    pub fn check(&self, namespace: &str, now: i64) -> Option<Finding> {
+        let error = |reason: &str, message: String, remedy: &str| {
             Some(Finding {
                 severity: Severity::Error,
                 object: format!("Namespace/{namespace}"),
                 reason: reason.to_owned(),
                 message: format!(
-                    "{message}: conditions here may be old, and new pods may start without a sidecar, unencrypted"
+                    "{message}: conditions may be stale, and new pods may start without a sidecar, unencrypted"
                 ),
                 remedy: remedy.to_owned(),
             })
@@ -39,31 +41,35 @@ impl Operators {
         if let Some(pods) = &self.pods {
             let ready: Vec<&Pod> = pods.iter().filter(|pod| is_ready(pod)).collect();
             if ready.is_empty() && !renewed {
-                return found(
+                return error(
                     "NoOperator",
-                    "no pod of the operator is ready".to_owned(),
-                    "`kubectl get pods -A -l app.kubernetes.io/component=operator` shows what there is; install the chart, or scale deployment/getvpn-operator up",
+                    "no operator pod is ready".to_owned(),
+                    "`kubectl get pods -A -l app.kubernetes.io/component=operator` lists the pods; install the chart, or scale deployment/getvpn-operator up",
                 );
             }
-            let watched: Vec<Vec<&str>> = ready.iter().map(|pod| watched(pod)).collect();
+            let watched: Vec<Vec<&str>> = ready.iter().map(|pod| watched_namespaces(pod)).collect();
             let serves = |all: &Vec<&str>| all.is_empty() || all.contains(&namespace);
             if !ready.is_empty() && !watched.iter().any(serves) {
                 let mut others = watched.concat();
                 others.sort_unstable();
                 others.dedup();
-                return found(
+                return error(
                     "NotWatched",
-                    format!("the operator looks after {} only", others.join(", ")),
+                    format!("the operator watches only {}", others.join(", ")),
                     "add the namespace to `watchNamespaces` of the chart",
                 );
             }
         }
         let lease = leases.first().filter(|_| !renewed)?;
-        let (place, name) = (lease.namespace().unwrap_or_default(), lease.name_any());
-        found(
+        let (lease_namespace, name) = (lease.namespace().unwrap_or_default(), lease.name_any());
+        error(
             "OperatorStopped",
-            format!("nobody renews Lease {place}/{name}, so no operator acts"),
-            &format!("`kubectl -n {place} logs deployment/getvpn-operator` says why"),
+            format!(
+                "Lease {lease_namespace}/{name} is not being renewed, so no operator is active"
+            ),
+            &format!(
+                "`kubectl -n {lease_namespace} logs deployment/getvpn-operator` shows the cause"
+            ),
         )
     }
 }
@@ -72,40 +78,41 @@ fn is_ready(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_none() && operator_core::group_member::pods::is_ready(pod)
 }
 
-/// Whether somebody has a Lease and renews it.
+/// Returns whether a Lease has a holder and has not expired.
 fn is_held(lease: &Lease, now: i64) -> bool {
     let Some(spec) = &lease.spec else {
         return false;
     };
-    let lasts = i64::from(spec.lease_duration_seconds.unwrap_or_default()) + MARGIN_SECONDS;
+    let duration =
+        i64::from(spec.lease_duration_seconds.unwrap_or_default()) + MAX_CLOCK_SKEW_SECONDS;
     let renewed = spec.renew_time.as_ref().map(|time| time.0.as_second());
     spec.holder_identity
         .as_ref()
         .is_some_and(|holder| !holder.is_empty())
-        && renewed.is_some_and(|renewed| now.saturating_sub(renewed) <= lasts)
+        && renewed.is_some_and(|renewed| now.saturating_sub(renewed) <= duration)
 }
 
-/// The namespaces that an operator was told to look after; none for all.
-fn watched(pod: &Pod) -> Vec<&str> {
-    let (argument, variable) = WATCHED;
-    let mut found = Vec::new();
+/// Returns the namespaces that an operator watches. An empty list means all namespaces.
+fn watched_namespaces(pod: &Pod) -> Vec<&str> {
+    let (flag, variable) = WATCH_OPTION;
+    let mut values = Vec::new();
     for container in pod.spec.iter().flat_map(|spec| &spec.containers) {
         let mut arguments = container.args.iter().flatten();
-        while let Some(one) = arguments.next() {
-            let value = match one.strip_prefix(argument) {
+        while let Some(argument) = arguments.next() {
+            let value = match argument.strip_prefix(flag) {
                 Some("") => arguments.next().map(String::as_str),
                 Some(rest) => rest.strip_prefix('='),
                 None => None,
             };
-            found.extend(value);
+            values.extend(value);
         }
-        if found.is_empty() {
+        if values.is_empty() {
             let environment = container.env.iter().flatten();
-            let mut named = environment.filter(|one| one.name == variable);
-            found.extend(named.find_map(|one| one.value.as_deref()));
+            let mut named = environment.filter(|entry| entry.name == variable);
+            values.extend(named.find_map(|entry| entry.value.as_deref()));
         }
     }
-    let all = found.into_iter().flat_map(|value| value.split(','));
+    let all = values.into_iter().flat_map(|value| value.split(','));
     all.filter(|name| !name.is_empty()).collect()
 }
 
@@ -135,16 +142,16 @@ mod tests {
     }
 
     fn reason(pods: Option<Vec<Pod>>, leases: Option<Vec<Lease>>) -> Option<String> {
-        let found = Operators { pods, leases }.judge("shop", NOW);
-        found.map(|finding| finding.reason)
+        let finding = Operators { pods, leases }.check("shop", NOW);
+        finding.map(|finding| finding.reason)
     }
 
     #[test]
-    fn a_namespace_without_an_operator_that_acts_is_told_from_one_where_nobody_may_look() {
-        // 20 s and 5 minutes before.
+    fn an_inactive_operator_is_distinguished_from_missing_permissions() {
+        // Renewed 20 s and 5 minutes before `NOW`.
         let held = || vec![lease(&json!("one"), "2023-11-14T22:13:00.000000Z")];
         let old = || vec![lease(&json!("one"), "2023-11-14T22:08:20.000000Z")];
-        let given_up = || vec![lease(&Value::Null, "2023-11-14T22:13:00.000000Z")];
+        let released = || vec![lease(&Value::Null, "2023-11-14T22:13:00.000000Z")];
         let runs = || vec![pod("True", &[])];
         for (pods, leases, expected) in [
             (Some(runs()), Some(held()), None),
@@ -160,9 +167,9 @@ mod tests {
                 Some(old()),
                 Some("NoOperator"),
             ),
-            (Some(vec![]), Some(given_up()), Some("NoOperator")),
+            (Some(vec![]), Some(released()), Some("NoOperator")),
             (Some(runs()), Some(old()), Some("OperatorStopped")),
-            (None, Some(given_up()), Some("OperatorStopped")),
+            (None, Some(released()), Some("OperatorStopped")),
         ] {
             let case = format!("{pods:?} {leases:?}");
             assert_eq!(reason(pods, leases).as_deref(), expected, "{case}");
@@ -170,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_that_no_operator_was_told_to_look_after_is_found() {
+    fn a_namespace_that_no_operator_watches_is_reported() {
         let with = |arguments: &[&[&str]]| {
             let pods = arguments.iter().map(|arguments| pod("True", arguments));
             reason(Some(pods.collect()), None)
@@ -183,7 +190,7 @@ mod tests {
             with(&[&["--watch-namespace=web", "--watch-namespace=shop"]]),
             None
         );
-        // Another one may.
+        // A second operator watches all namespaces.
         assert_eq!(with(&[&["--watch-namespace=web"], &["--log=info"]]), None);
     }
 }

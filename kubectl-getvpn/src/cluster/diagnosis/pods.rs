@@ -1,27 +1,45 @@
-//! Pods that wait for something.
+//! Checks for pods that cannot be scheduled or whose containers cannot start.
 
-use serde_json::Value;
+use k8s_openapi::api::core::v1::Pod;
+use kube::ResourceExt;
 
-use super::{Finding, about, items, text};
+use super::finding::{Finding, Recorder};
 
-/// A pod that waits says so in its containers' states, and before it has any in its conditions.
-pub(super) fn diagnose(pod: &Value, findings: &mut Vec<Finding>) {
-    let (name, status) = (text(&pod["metadata"]["name"]), &pod["status"]);
-    let mut found = about(format!("Pod/{name}"), findings);
-    for state in items(&status["initContainerStatuses"]).chain(items(&status["containerStatuses"]))
+pub(super) fn check(pod: &Pod, findings: &mut Vec<Finding>) {
+    let Some(status) = &pod.status else {
+        return;
+    };
+    let name = pod.name_any();
+    let mut recorder = Recorder::new("Pod", &name, findings);
+    for container in status
+        .init_container_statuses
+        .iter()
+        .chain(&status.container_statuses)
+        .flatten()
     {
-        let (container, waiting) = (text(&state["name"]), &state["state"]["waiting"]);
-        let (reason, why) = (text(&waiting["reason"]), text(&waiting["message"]));
+        let Some(waiting) = container
+            .state
+            .as_ref()
+            .and_then(|state| state.waiting.as_ref())
+        else {
+            continue;
+        };
+        let reason = waiting.reason.as_deref().unwrap_or_default();
         if !matches!(reason, "" | "PodInitializing" | "ContainerCreating") {
-            let message = format!("its container {container} waits: {why}");
-            let remedy = format!("`kubectl logs {name} -c {container} --previous`");
-            found.error(reason, &message, &remedy);
+            let cause = waiting.message.as_deref().unwrap_or_default();
+            let message = format!("container {} is waiting: {cause}", container.name);
+            let remedy = format!("`kubectl logs {name} -c {} --previous`", container.name);
+            recorder.error(reason, &message, &remedy);
         }
     }
-    for one in items(&status["conditions"]) {
-        if one["type"] == "PodScheduled" && one["status"] == "False" {
-            let remedy = "give it a place: nodes, volumes, taints, affinity";
-            found.error(text(&one["reason"]), text(&one["message"]), remedy);
+    // An unscheduled pod has no container statuses yet.
+    for condition in status.conditions.iter().flatten() {
+        if condition.type_ == "PodScheduled" && condition.status == "False" {
+            recorder.error(
+                condition.reason.as_deref().unwrap_or_default(),
+                condition.message.as_deref().unwrap_or_default(),
+                "check node capacity, volumes, taints and affinity",
+            );
         }
     }
 }

@@ -1,32 +1,41 @@
-//! Pods that are not there: because nobody wants them now, or because the API server refuses them.
+//! Checks for pods that do not exist, because a workload is idle or the API server rejects them.
 
+use crds::v1alpha1::GroupMember;
+use kube::ResourceExt;
 use operator_core::group_member::selector::SELECTOR_FITS_NO_POD;
 
-use super::{Facts, Finding, about, named};
+use super::finding::{Finding, Recorder};
+use super::resource::Resource;
+use super::snapshot::Snapshot;
 
-/// Findings about pods that do not exist. A selector without pods is in order where a workload would make some.
-pub(super) fn diagnose(facts: &Facts, findings: &mut Vec<Finding>) {
-    findings.retain(|finding| {
-        let mut members = facts.resources.iter();
-        let member = members.find(|object| named(object) == finding.object);
-        finding.reason != SELECTOR_FITS_NO_POD || !member.is_some_and(|it| has_to_come(facts, it))
-    });
-    for (set, message) in &facts.refused {
-        let message = format!("its pods, the key servers, are refused: {message}");
-        let remedy = "raise the quota of the namespace, or change what is named; the pods are then created by themselves";
-        about(format!("StatefulSet/{set}"), findings).error("FailedCreate", &message, remedy);
+/// Reports rejected key server pods. Also removes the finding that a selector matches no pod, if a
+/// workload would create one that it matches.
+pub(super) fn check(snapshot: &Snapshot, findings: &mut Vec<Finding>) {
+    let members = snapshot.resources.iter().filter_map(Resource::as_member);
+    for member in members.filter(|member| matches_template(snapshot, member)) {
+        let object = format!("GroupMember/{}", member.name_any());
+        findings
+            .retain(|finding| finding.object != object || finding.reason != SELECTOR_FITS_NO_POD);
+    }
+    for (name, error) in &snapshot.create_failures {
+        let message = format!("the API server rejects the key server pods: {error}");
+        let remedy = "raise the namespace's quota or fix the cause in the message; the pods are then created automatically";
+        Recorder::new("StatefulSet", name, findings).error("FailedCreate", &message, remedy);
     }
 }
 
-/// Whether pods that a GroupMember chooses are still to come.
-fn has_to_come(facts: &Facts, member: &serde_json::Value) -> bool {
-    let Some(wanted) = member["spec"]["podSelector"]["matchLabels"].as_object() else {
+/// Returns whether a GroupMember's selector has labels and matches a workload's pod template.
+fn matches_template(snapshot: &Snapshot, member: &GroupMember) -> bool {
+    let Some(selector) = &member.spec.pod_selector else {
         return false;
     };
-    facts.to_come.iter().any(|labels| {
-        let mut wanted = wanted.iter();
-        wanted.all(|(label, value)| labels.get(label).map(String::as_str) == value.as_str())
-    })
+    let required = &selector.match_labels;
+    !required.is_empty()
+        && snapshot.template_labels.iter().any(|labels| {
+            required
+                .iter()
+                .all(|(key, value)| labels.get(key) == Some(value))
+        })
 }
 
 #[cfg(test)]
@@ -36,10 +45,11 @@ mod tests {
     use serde_json::json;
 
     use super::super::diagnose;
+    use super::super::test_support::resource;
     use super::*;
 
     #[test]
-    fn a_selector_without_pods_is_in_order_while_a_workload_is_scaled_to_none() {
+    fn a_selector_may_match_no_pods_while_a_workload_is_scaled_to_zero() {
         let member = json!({
             "kind": "GroupMember",
             "metadata": {"name": "web"},
@@ -48,26 +58,30 @@ mod tests {
                 "type": "NoMatchingPods", "status": "True", "reason": SELECTOR_FITS_NO_POD, "message": "no pod",
             }]},
         });
-        let found = |labels: &[(&str, &str)]| {
-            let own = |(label, value): &(&str, &str)| ((*label).to_owned(), (*value).to_owned());
-            diagnose(&Facts {
-                resources: vec![member.clone()],
-                to_come: vec![labels.iter().map(own).collect::<BTreeMap<_, _>>()],
-                ..Facts::default()
+        let check_with = |labels: &[(&str, &str)]| {
+            let to_owned =
+                |(label, value): &(&str, &str)| ((*label).to_owned(), (*value).to_owned());
+            diagnose(&Snapshot {
+                resources: vec![resource(member.clone())],
+                template_labels: vec![labels.iter().map(to_owned).collect::<BTreeMap<_, _>>()],
+                ..Snapshot::default()
             })
         };
-        assert_eq!(found(&[("app", "wbe")]).len(), 1);
-        assert_eq!(found(&[("app", "web"), ("tier", "front")]), []);
+        assert_eq!(check_with(&[("app", "wbe")]).len(), 1);
+        assert_eq!(check_with(&[("app", "web"), ("tier", "front")]), []);
     }
 
     #[test]
-    fn a_quota_that_keeps_key_servers_away_is_named() {
-        let refusal = "pods \"wan-ks-0\" is forbidden: exceeded quota: cores";
-        let found = diagnose(&Facts {
-            refused: vec![("wan-ks".to_owned(), refusal.to_owned())],
-            ..Facts::default()
+    fn a_quota_that_blocks_key_servers_is_reported() {
+        let error = "pods \"wan-ks-0\" is forbidden: exceeded quota: cores";
+        let findings = diagnose(&Snapshot {
+            create_failures: vec![("wan-ks".to_owned(), error.to_owned())],
+            ..Snapshot::default()
         });
-        assert_eq!(found[0].object, "StatefulSet/wan-ks");
-        assert!(found[0].message.contains("exceeded quota"), "{found:?}");
+        assert_eq!(findings[0].object, "StatefulSet/wan-ks");
+        assert!(
+            findings[0].message.contains("exceeded quota"),
+            "{findings:?}"
+        );
     }
 }

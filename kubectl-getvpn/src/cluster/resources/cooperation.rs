@@ -37,8 +37,13 @@ pub async fn key_server_rows(
     connection: &Connection,
     name: Option<&str>,
 ) -> Result<Vec<Value>, ClusterError> {
+    Ok(key_server_rows_for(connection, groups(connection, name).await?).await)
+}
+
+/// Returns the [`key_server_rows`] of these groups.
+pub async fn key_server_rows_for(connection: &Connection, groups: Vec<GetVpnGroup>) -> Vec<Value> {
     let mut rows = Vec::new();
-    for group in groups(connection, name).await? {
+    for group in groups {
         if group.spec.external_key_servers.is_some() {
             continue;
         }
@@ -70,7 +75,7 @@ pub async fn key_server_rows(
             rows.push(row(&group, pod, peer, status));
         }
     }
-    Ok(rows)
+    rows
 }
 
 /// A key server by what the group's status, the others and itself say of it.
@@ -136,10 +141,10 @@ fn registration_address(group: &GetVpnGroup, host: &str, pod: &str) -> Option<St
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::diagnosis::{Snapshot, diagnose};
     use crate::cluster::table::{Output, render};
 
-    /// Cells of a table by the names of their columns, for a secondary with two others.
-    fn cells(output: Output) -> Vec<(String, String)> {
+    fn secondary_row(reachable: Option<bool>) -> Value {
         let group: GetVpnGroup = serde_json::from_value(json!({
             "apiVersion": "getvpn.dev/v1alpha1",
             "kind": "GetVpnGroup",
@@ -163,8 +168,26 @@ mod tests {
             "groups": [], "uptimeSeconds": 60,
         }))
         .expect("a status");
-        let own = status.peers[1].clone();
-        let rows = [row(&group, "wan-ks-1", Some(&own), &Ok(status))];
+        let own = PeerStatus {
+            reachable,
+            ..status.peers[1].clone()
+        };
+        row(&group, "wan-ks-1", Some(&own), &Ok(status))
+    }
+
+    #[test]
+    fn the_diagnosis_reads_the_fields_of_a_row() {
+        let findings = diagnose(&Snapshot {
+            key_servers: [None, Some(false)].map(secondary_row).into(),
+            ..Snapshot::default()
+        });
+        assert_eq!(findings.len(), 1, "{findings:?}");
+        assert_eq!(findings[0].reason, "NotReached");
+    }
+
+    /// Cells of a table by the names of their columns, for a secondary with two others.
+    fn cells(output: Output) -> Vec<(String, String)> {
+        let rows = [secondary_row(None)];
         let table = render(output, &rows, KEY_SERVERS);
         let mut lines = table.lines().map(str::split_whitespace);
         let (heading, cells) = (lines.next().expect("names"), lines.next().expect("cells"));

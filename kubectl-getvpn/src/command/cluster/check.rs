@@ -7,7 +7,8 @@ use std::process::ExitCode;
 
 use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
 use k8s_openapi::api::core::v1::{Event, Pod};
-use kube::ResourceExt;
+use kube::api::{ApiResource, DynamicObject, ListParams};
+use kube::{Api, ResourceExt};
 use operator_core::labels::{KEY_SERVER, MEMBER, ROLE};
 use operator_core::lists::distinct;
 use serde::Serialize;
@@ -15,10 +16,10 @@ use serde_json::{Value, json};
 
 use super::Session;
 use super::logs::last_lines;
-use crate::cluster::diagnosis::{Facts, Finding, diagnose};
+use crate::cluster::diagnosis::{Finding, Resource, Snapshot, diagnose};
 use crate::cluster::error::{ClusterError, words};
 use crate::cluster::system_dump::{OPERATOR, SystemDump, container};
-use crate::cluster::table::{Column, items, render};
+use crate::cluster::table::{Column, render};
 use crate::cluster::{addresses, member, oversight, resources};
 use crate::command::{Failure, verdict};
 use crate::private_file;
@@ -34,7 +35,7 @@ const FINDINGS: &[Column] = &[
 const LOG_LINES: i64 = 2000;
 
 /// What is known of each namespace.
-type ByNamespace = BTreeMap<String, Facts>;
+type ByNamespace = BTreeMap<String, Snapshot>;
 
 impl Session {
     pub(super) async fn diagnose(&self) -> Result<ExitCode, Failure> {
@@ -42,7 +43,7 @@ impl Session {
         let findings = judged(&facts);
         let tables = self.output.is_table();
         if tables && findings.is_empty() {
-            let count = |part: fn(&Facts) -> usize| facts.values().map(part).sum::<usize>();
+            let count = |part: fn(&Snapshot) -> usize| facts.values().map(part).sum::<usize>();
             say!(
                 "nothing is wrong: {} resources, {} pods, {} members were looked at",
                 count(|facts| facts.resources.len()),
@@ -76,11 +77,8 @@ impl Session {
     async fn facts_of_groups(&self) -> Result<ByNamespace, ClusterError> {
         let mut all = self.facts().await?;
         let objects = all.values().flat_map(|facts| &facts.resources);
-        let linked = objects.flat_map(|it| {
-            items(&it["status"]["namespaces"]).chain([&it["spec"]["groupRef"]["namespace"]])
-        });
-        let missing = linked
-            .filter_map(Value::as_str)
+        let missing = objects
+            .flat_map(Resource::linked_namespaces)
             .filter(|it| !all.contains_key(*it));
         for namespace in distinct(missing.map(str::to_owned)) {
             let there = Self {
@@ -106,11 +104,13 @@ impl Session {
         let mut all = ByNamespace::new();
         let (mut unasked_servers, mut unasked_members) = (0, 0);
         let namespace = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let mut groups = Vec::new();
         for object in self.resources().await? {
-            let facts = all.entry(namespace(&object["metadata"]["namespace"]));
+            groups.extend(object.as_group().cloned());
+            let facts = all.entry(object.namespace().to_owned());
             facts.or_default().resources.push(object);
         }
-        for row in resources::key_server_rows(to, None).await? {
+        for row in resources::key_server_rows_for(to, groups).await {
             unasked_servers += usize::from(row["forbidden"] == true);
             let facts = all.entry(namespace(&row["namespace"]));
             facts.or_default().key_servers.push(row);
@@ -124,10 +124,10 @@ impl Session {
                 match member::state(&to.within(&own), &name).await {
                     Ok(state) => facts.members.push((name, state)),
                     Err(error) if error.is_forbidden() => unasked_members += 1,
-                    Err(error) => facts.silent.push((name, error.to_string())),
+                    Err(error) => facts.unreachable_members.push((name, error.to_string())),
                 }
             }
-            facts.pods.push(json!(pod));
+            facts.pods.push(pod);
         }
         if unasked_servers > 0 {
             runtime::complain!(
@@ -145,12 +145,26 @@ impl Session {
         Ok(all)
     }
 
-    async fn resources(&self) -> Result<Vec<Value>, ClusterError> {
-        let (to, doing) = (&self.connection, "list resources");
-        let groups = to.list::<GetVpnGroup>(None, doing).await?;
-        let associations = to.list::<SecurityAssociation>(None, doing).await;
-        let members = to.list::<GroupMember>(None, doing).await?;
-        Ok([values(&groups), values(&associations?), values(&members)].concat())
+    /// Lists the custom resources untyped, so that one invalid object does not fail its whole list.
+    async fn resources(&self) -> Result<Vec<Resource>, ClusterError> {
+        let (to, mut resources) = (&self.connection, Vec::new());
+        for kind in [
+            ApiResource::erase::<GetVpnGroup>(&()),
+            ApiResource::erase::<SecurityAssociation>(&()),
+            ApiResource::erase::<GroupMember>(&()),
+        ] {
+            let api: Api<DynamicObject> = if to.all_namespaces {
+                Api::all_with(to.client.clone(), &kind)
+            } else {
+                Api::namespaced_with(to.client.clone(), &to.namespace, &kind)
+            };
+            let list = api
+                .list(&ListParams::default())
+                .await
+                .map_err(ClusterError::api("list resources"))?;
+            resources.extend(list.iter().map(|object| Resource::parse(json!(object))));
+        }
+        Ok(resources)
     }
 
     /// Pods of the operator, which is in a namespace of its own: the named one, or whichever it is.
@@ -184,14 +198,14 @@ impl Session {
         let written = ClusterError::file("write", path);
         let now = runtime::clock::since_epoch().as_secs();
         let mut dump = SystemDump::new(BufWriter::new(out), "getvpn-sysdump", now);
-        type Part = (&'static str, fn(&Facts) -> &Vec<Value>);
+        type Part = (&'static str, fn(&Snapshot) -> Vec<Value>);
         let parts: [Part; 3] = [
-            ("resources", |facts| &facts.resources),
-            ("pods", |facts| &facts.pods),
-            ("key-servers", |facts| &facts.key_servers),
+            ("resources", |facts| values(&facts.resources)),
+            ("pods", |facts| values(&facts.pods)),
+            ("key-servers", |facts| values(&facts.key_servers)),
         ];
         for (name, part) in parts {
-            let objects: Vec<Value> = facts.values().flat_map(part).cloned().collect();
+            let objects: Vec<Value> = facts.values().flat_map(part).collect();
             dump.objects(name, &objects).map_err(&written)?;
         }
         dump.objects("events", &values(&events)).map_err(&written)?;
@@ -203,9 +217,9 @@ impl Session {
                 dump.text(&name, &format!("{state:#}")).map_err(&written)?;
             }
         }
-        let pods = facts.values().flat_map(|facts| &facts.pods);
-        for pod in pods.chain(operator.iter().flatten()) {
-            let (name, text) = self.pod_log(pod).await;
+        let pods = facts.values().flat_map(|facts| values(&facts.pods));
+        for pod in pods.chain(operator.into_iter().flatten()) {
+            let (name, text) = self.pod_log(&pod).await;
             dump.text(&format!("logs/{name}.log"), &text)
                 .map_err(&written)?;
         }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use serde_json::{Value, json};
 
 use super::Session;
-use crate::cluster::diagnosis::{Facts, diagnose};
+use crate::cluster::diagnosis::diagnose_group;
 use crate::cluster::table::{self, Column, items, page, render, whole};
 use crate::cluster::{addresses, member, reference, resources};
 use crate::command::Failure;
@@ -94,12 +94,7 @@ impl Session {
                 render(self.output, &members, resources::MEMBERS)
             ),
         }
-        let facts = Facts {
-            resources: vec![object.clone()],
-            key_servers: servers,
-            ..Facts::default()
-        };
-        let findings = diagnose(&facts);
+        let findings = diagnose_group(object, servers);
         say!("Needs attention");
         if findings.is_empty() {
             say!("  nothing");

@@ -1,0 +1,65 @@
+//! The output of a diagnosis.
+
+use serde::Serialize;
+
+/// The urgency of a finding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub enum Severity {
+    /// Traffic is dropped or unencrypted, or soon will be.
+    Error,
+    /// Any other problem.
+    Warning,
+}
+
+/// A problem and its remedy.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Finding {
+    pub severity: Severity,
+    /// The affected object, as `KIND/NAME`.
+    pub object: String,
+    /// A stable identifier of the cause.
+    pub reason: String,
+    pub message: String,
+    pub remedy: String,
+}
+
+/// A recorder of findings about one object.
+pub(super) struct Recorder<'a> {
+    object: String,
+    findings: &'a mut Vec<Finding>,
+}
+
+impl<'a> Recorder<'a> {
+    pub(super) fn new(kind: &str, name: &str, findings: &'a mut Vec<Finding>) -> Self {
+        Self {
+            object: format!("{kind}/{name}"),
+            findings,
+        }
+    }
+
+    pub(super) fn add(&mut self, severity: Severity, reason: &str, message: &str, remedy: &str) {
+        self.findings.push(Finding {
+            severity,
+            object: self.object.clone(),
+            reason: reason.to_owned(),
+            message: message.to_owned(),
+            remedy: remedy.to_owned(),
+        });
+    }
+
+    pub(super) fn error(&mut self, reason: &str, message: &str, remedy: &str) {
+        self.add(Severity::Error, reason, message, remedy);
+    }
+
+    pub(super) fn warning(&mut self, reason: &str, message: &str, remedy: &str) {
+        self.add(Severity::Warning, reason, message, remedy);
+    }
+
+    /// Records that checks were skipped because `input` could not be parsed.
+    pub(super) fn parse_failure(&mut self, input: &str, error: &serde_json::Error) {
+        let message =
+            format!("cannot parse {input}, so the checks that need it were skipped: {error}");
+        let remedy = "use the same release of this plugin as of the operator and the members; see `kubectl getvpn version`";
+        self.warning("ParseFailed", &message, remedy);
+    }
+}

@@ -1,0 +1,91 @@
+//! Custom resources, parsed individually so that one invalid object cannot fail a diagnosis.
+
+use crds::v1alpha1::{GetVpnGroup, GroupMember, SecurityAssociation};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use serde::de::Error;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// A custom resource of getvpn. It serializes to the JSON that it was parsed from.
+#[derive(Debug, Serialize)]
+#[serde(transparent)]
+pub struct Resource {
+    json: Value,
+    #[serde(skip)]
+    parsed: serde_json::Result<Parsed>,
+}
+
+#[derive(Debug)]
+enum Parsed {
+    Group(Box<GetVpnGroup>),
+    Association(Box<SecurityAssociation>),
+    Member(Box<GroupMember>),
+}
+
+impl Resource {
+    /// Parses an object according to its `kind`. A failure is kept and reported as a finding.
+    pub fn parse(json: Value) -> Self {
+        let parsed = match json["kind"].as_str().unwrap_or_default() {
+            "GetVpnGroup" => Deserialize::deserialize(&json).map(Parsed::Group),
+            "SecurityAssociation" => Deserialize::deserialize(&json).map(Parsed::Association),
+            "GroupMember" => Deserialize::deserialize(&json).map(Parsed::Member),
+            kind => Err(Error::custom(format!("unknown kind `{kind}`"))),
+        };
+        Self { json, parsed }
+    }
+
+    pub fn kind(&self) -> &str {
+        self.json["kind"].as_str().unwrap_or_default()
+    }
+
+    pub fn name(&self) -> &str {
+        self.json["metadata"]["name"].as_str().unwrap_or_default()
+    }
+
+    pub fn namespace(&self) -> &str {
+        self.json["metadata"]["namespace"]
+            .as_str()
+            .unwrap_or_default()
+    }
+
+    /// Returns the resource if it is a valid GetVpnGroup.
+    pub fn as_group(&self) -> Option<&GetVpnGroup> {
+        match &self.parsed {
+            Ok(Parsed::Group(group)) => Some(group),
+            _ => None,
+        }
+    }
+
+    /// Returns the resource if it is a valid GroupMember.
+    pub fn as_member(&self) -> Option<&GroupMember> {
+        match &self.parsed {
+            Ok(Parsed::Member(member)) => Some(member),
+            _ => None,
+        }
+    }
+
+    /// Returns the status conditions, or the parse error of an invalid resource.
+    pub fn conditions(&self) -> Result<&[Condition], &serde_json::Error> {
+        let conditions = match self.parsed.as_ref()? {
+            Parsed::Group(group) => group.status.as_ref().map(|status| &status.conditions),
+            Parsed::Association(sa) => sa.status.as_ref().map(|status| &status.conditions),
+            Parsed::Member(member) => member.status.as_ref().map(|status| &status.conditions),
+        };
+        Ok(conditions.map(Vec::as_slice).unwrap_or_default())
+    }
+
+    /// Returns the namespaces that share a group, or the namespace that a GroupMember refers to.
+    pub fn linked_namespaces(&self) -> impl Iterator<Item = &str> {
+        let shared = self
+            .as_group()
+            .and_then(|group| group.status.as_ref()?.namespaces.as_ref());
+        let referenced = self
+            .as_member()
+            .and_then(|member| member.spec.group_ref.namespace.as_ref());
+        shared
+            .into_iter()
+            .flatten()
+            .chain(referenced)
+            .map(String::as_str)
+    }
+}
